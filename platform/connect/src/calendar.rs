@@ -39,7 +39,8 @@ pub(crate) fn unit(logical: &str) -> Option<(Meaning, i64)> {
 
 /// The year, month and day of a number of days since 1970. The year before 1 is 0.
 pub(crate) fn date(days: i64) -> (i64, i64, i64) {
-    let (era, day) = ((days + EPOCH_DAYS).div_euclid(ERA_DAYS), (days + EPOCH_DAYS).rem_euclid(ERA_DAYS));
+    let era = (days + EPOCH_DAYS).div_euclid(ERA_DAYS);
+    let day = (days + EPOCH_DAYS).rem_euclid(ERA_DAYS);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;
@@ -48,8 +49,10 @@ pub(crate) fn date(days: i64) -> (i64, i64, i64) {
 
 /// The inverse of [`date`].
 pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
-    let (year, month) = (year - i64::from(month <= 2), (month + 9) % 12);
-    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
+    let year = year - i64::from(month <= 2);
+    let month = (month + 9) % 12;
+    let era = year.div_euclid(400);
+    let year = year.rem_euclid(400);
     era * ERA_DAYS + 365 * year + year / 4 - year / 100 + (153 * month + 2) / 5 + day - 1 - EPOCH_DAYS
 }
 

@@ -158,10 +158,12 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         Command::Standalone { files, group, options } => serve(connectors, &group, Some(&files), options).await,
         Command::Distributed { group, options } => serve(connectors, &group, None, options).await,
         Command::Check { files, paths, json } => {
-            let (setup, mut out) = (paths.setup(connectors)?, std::io::stdout());
+            let setup = paths.setup(connectors)?;
+            let mut out = std::io::stdout();
             let checked = check(&setup, &files).await;
             for (file, config, errors) in &checked {
-                let (errors, warnings) = (Vec::from_iter(errors.iter().map(Error::to_string)), setup.warnings(config));
+                let errors = Vec::from_iter(errors.iter().map(Error::to_string));
+                let warnings = setup.warnings(config);
                 warnings
                     .iter()
                     .filter(|_| !json)
@@ -217,7 +219,8 @@ async fn serve(
     let host = gethostname::gethostname().to_string_lossy().into_owned();
     let name = options.name.unwrap_or_else(|| format!("{host}:{}", listener.address().port()));
 
-    let (mut configs, mut mistakes) = (Vec::new(), String::new());
+    let mut configs = Vec::new();
+    let mut mistakes = String::new();
     for (file, config, mut errors) in check(&setup, files.unwrap_or_default()).await {
         if config.get("worker").is_some_and(|worker| !worker.is_empty() && *worker != name) {
             errors.push(Error::setting("worker", format!("it would never run, because this worker is {name}")));
@@ -235,7 +238,8 @@ async fn serve(
         None => setup.distributed(Builder::from_env()?, group, &name).await?,
     };
 
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tracing::info!(name, group, address = %listener.address(), "the worker has started");
     tokio::spawn(listener.serve(worker.clone(), [options.allow_host, vec![host]].concat()));
     let shutdown = async {
@@ -282,7 +286,9 @@ impl Verify {
             let checked = read(file).map_err(Error::fatal).and_then(|config| setup.resolve(&config));
             checked.map_err(|error| Failure(2, format!("{}: {error}", file.display())))
         };
-        let (mut shown_at, mut tables, mut failed) = (Instant::now(), 0, 0);
+        let mut shown_at = Instant::now();
+        let mut tables = 0;
+        let mut failed = 0;
         let mut tell = |event| match event {
             Event::Progress(table, rows) if shown_at.elapsed() >= PROGRESS_INTERVAL => {
                 eprintln!("{table}: {rows} rows so far");
@@ -290,9 +296,10 @@ impl Verify {
             }
             Event::Progress(..) => {}
             Event::Done(report) => {
-                let (count, is_equal) =
-                    (report.differences.len(), report.differences.is_empty() && report.error.is_none());
-                (tables, failed) = (tables + 1, failed + usize::from(!is_equal));
+                let count = report.differences.len();
+                let is_equal = report.differences.is_empty() && report.error.is_none();
+                tables += 1;
+                failed += usize::from(!is_equal);
                 let verdict = if is_equal { "equal".to_owned() } else { format!("{count} differences found") };
                 let mut lines = vec![format!("{} and {}: {} rows, {verdict}", report.table, report.copy, report.rows)];
                 lines.extend(
@@ -308,8 +315,9 @@ impl Verify {
                 .ok();
             }
         };
-        let (source, sink, wait) =
-            (resolve(&self.source)?, resolve(&self.sink)?, Duration::from_secs(self.wait.into()));
+        let source = resolve(&self.source)?;
+        let sink = resolve(&self.sink)?;
+        let wait = Duration::from_secs(self.wait.into());
         Verification {
             source,
             sink,

@@ -158,18 +158,20 @@ impl Checked {
         let mut refuse_if =
             |is_wrong: bool, name, reason| errors.extend(is_wrong.then(|| Error::setting(name, reason)));
         refuse_if(!is_name(settings.name()), "name", "it must have up to 200 letters, digits, `.`, `_` and `-`");
-        let (topics, dead_letters) = (settings.list("topics"), settings.optional(DEAD_LETTER_TOPIC));
+        let topics = settings.list("topics");
+        let dead_letters = settings.optional(DEAD_LETTER_TOPIC);
         let is_tolerant = settings.text("errors.tolerance") == "all";
         let reason = "errors.tolerance=all needs it, because no record is dropped silently";
         refuse_if(is_tolerant && dead_letters.is_none(), DEAD_LETTER_TOPIC, reason);
         let is_read = dead_letters.is_some_and(|topic| topics.contains(&topic));
         refuse_if(is_read, DEAD_LETTER_TOPIC, "the connector would read its own dead letters");
-        let (pattern, is_sink) = (settings.optional("topics.regex"), plugin.direction == Direction::Sink);
+        let pattern = settings.optional("topics.regex");
+        let is_sink = plugin.direction == Direction::Sink;
         refuse_if(is_sink && topics.is_empty() == pattern.is_none(), "topics", "set either it or `topics.regex`");
         errors.extend(pattern.and_then(|pattern| whole_match("topics.regex", pattern).err()));
         let mut converter = |part: &'static str| {
-            let (format, has_schemas) =
-                (format!("{part}.converter"), settings.boolean(&format!("{part}.converter.schemas.enable")));
+            let has_schemas = settings.boolean(&format!("{part}.converter.schemas.enable"));
+            let format = format!("{part}.converter");
             match settings.text(&format) {
                 "protobuf" | "json-schema" if !is_sink => {
                     errors.push(Error::setting(&format, "only sinks have it; use `avro`"));
@@ -186,7 +188,8 @@ impl Checked {
                 has_schemas,
             )
         };
-        let (keys, values) = (converter("key"), converter("value"));
+        let keys = converter("key");
+        let values = converter("value");
         if errors.is_empty() {
             Ok(Self { plugin, settings, keys, values, transforms, translation: java::Translation::default() })
         } else {
@@ -282,8 +285,8 @@ mod tests {
 
     /// The errors of a valid configuration with these changes. `@` stands for a directory of secrets.
     async fn errors(changes: &serde_json::Value) -> String {
-        let (directory, mut setup) =
-            (tempfile::tempdir().unwrap(), Setup::new(Connectors::default().sink::<Careless>()));
+        let directory = tempfile::tempdir().unwrap();
+        let mut setup = Setup::new(Connectors::default().sink::<Careless>());
         std::fs::write(directory.path().join("whole"), "hunter2\n").unwrap();
         std::fs::write(directory.path().join("lines"), "user=bob\npassword = hunter2\n").unwrap();
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("link")).unwrap();

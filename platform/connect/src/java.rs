@@ -464,8 +464,13 @@ pub(crate) fn class(name: &str) -> &str {
 /// Returns the configuration in our settings, and the mistakes that translating it has found.
 pub(crate) fn translate(written: &Config) -> (Config, Vec<Error>, Translation) {
     let class = written.get("connector.class").and_then(|name| find(name));
-    let (config, translation, errors, tuning) = Default::default();
-    let mut it = Translator { written, config, translation, errors, tuning };
+    let mut it = Translator {
+        written,
+        config: Config::new(),
+        translation: Translation::default(),
+        errors: Vec::new(),
+        tuning: Vec::new(),
+    };
     let types = written
         .iter()
         .filter_map(|(key, value)| Some((key.strip_suffix("type").filter(|it| it.ends_with('.'))?, value)));
@@ -596,8 +601,8 @@ impl<'a> Translator<'a> {
     }
 
     fn transform(&mut self, prefix: &str, name: &str) {
-        let (key, part) =
-            (format!("{prefix}type"), |name: &str| self.written.get(&format!("{prefix}{name}")).map(String::as_str));
+        let key = format!("{prefix}type");
+        let part = |name: &str| self.written.get(&format!("{prefix}{name}")).map(String::as_str);
         let mut own = name;
         match (name, part("delete.handling.mode"), part("drop.tombstones")) {
             ("ExtractNewRecordState", deletes, drops) if deletes.or(drops).is_some() => {

@@ -146,7 +146,8 @@ impl Settings {
         written: &BTreeMap<String, String>,
         access: &Access,
     ) -> Result<Self, Vec<Error>> {
-        let (mut settings, mut errors) = (Self { access: access.clone(), ..Self::default() }, Vec::new());
+        let mut settings = Self { access: access.clone(), ..Self::default() };
+        let mut errors = Vec::new();
         for setting in declared {
             let name = format!("{prefix}{}", setting.name);
             let value = match written.get(&name).filter(|value| !value.is_empty()) {

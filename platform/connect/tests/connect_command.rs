@@ -20,7 +20,8 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
 fn check_names_the_mistakes_of_each_file() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().to_str().unwrap();
-    let (file, missing) = (format!("{root}/logs.json"), format!("{root}/missing.json"));
+    let file = format!("{root}/logs.json");
+    let missing = format!("{root}/missing.json");
     let config = json!({"connector.class": "file-source", "paths": format!("{root}/*.log"), "topic": "logs"});
     std::fs::write(&file, json!({"name": "logs", "config": config}).to_string()).unwrap();
 
@@ -45,7 +46,8 @@ fn settings_lists_those_of_a_class() {
 /// Returns the output, and the server's requests.
 #[cfg_attr(not(any(feature = "elasticsearch", feature = "s3")), allow(dead_code))]
 fn check_against_server(mut config: serde_json::Value, is_workers_endpoint: bool) -> (String, String) {
-    let (listener, (sender, lines)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (sender, lines) = mpsc::channel();
     let url = format!("http://{}", listener.local_addr().unwrap());
     #[expect(clippy::disallowed_methods, reason = "the test runs real processes")]
     std::thread::spawn(move || {

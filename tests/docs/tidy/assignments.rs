@@ -7,7 +7,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use super::{assert_none, rust_files};
 
 /// The directories in which each statement assigns one thing.
-const WRITTEN_OUT: &[&str] = &["core/src/storage/tier", "platform/registry", "platform/streams"];
+const WRITTEN_OUT: &[&str] = &["core/src/storage/tier", "platform/connect", "platform/registry", "platform/streams"];
 
 /// The parts of a tuple, sorted. `None` for any other token.
 fn parts(tree: &TokenTree) -> Option<Vec<String>> {

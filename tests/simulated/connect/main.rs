@@ -160,7 +160,8 @@ async fn operate() -> Result {
             Change::Restart(name) => worker.restart(name, [0]).await?,
             Change::Delete(name) => worker.delete(name).await?,
             Change::DeleteGroup(name) => {
-                let (admin, group) = (client.admin(), format!("connect-{name}"));
+                let admin = client.admin();
+                let group = format!("connect-{name}");
                 if !admin.group_offsets(&group).await?.is_empty() {
                     WORLD.lock().lost_offsets.insert(name);
                 }
@@ -206,7 +207,8 @@ fn all_tasks_run(worker: &Worker) -> bool {
 async fn ledger_is_read(client: &Client) -> Result<bool> {
     let ends =
         Vec::from_iter(client.admin().offsets("ledger").await?.into_iter().map(|(at, it)| ("ledger", at, it.end)));
-    let (mut records, mut rows) = (client.subscribe("ledger").await?, 0);
+    let mut records = client.subscribe("ledger").await?;
+    let mut rows = 0;
     while let Some(record) = records.next_until(&ends).await? {
         rows += i64::from(record.key.as_deref() == Some((ROWS - 1).to_string().as_bytes()));
     }

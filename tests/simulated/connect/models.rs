@@ -116,7 +116,8 @@ impl Source for ModelSource {
         if self.name == "right" {
             return Ok(());
         }
-        let (name, committed) = (self.name.clone(), *committed);
+        let name = self.name.clone();
+        let committed = *committed;
         call(move |world| {
             let confirmed = world.confirmed.entry(name).or_default();
             *confirmed = committed.max(*confirmed);
@@ -182,8 +183,9 @@ impl ModelSink {
         partition: &Partition,
         change: impl FnOnce(&mut Vec<(i64, i64)>, &mut i64) -> R + 'static,
     ) -> Result<R> {
-        let (key, is_exact, seen) =
-            ((self.name.clone(), partition.clone()), self.is_exact, self.seen.get(partition).copied());
+        let key = (self.name.clone(), partition.clone());
+        let is_exact = self.is_exact;
+        let seen = self.seen.get(partition).copied();
         let changed = call(move |world| {
             let mut unused = 0;
             let position = if is_exact { world.positions.entry(key.1.clone()).or_default() } else { &mut unused };
@@ -225,7 +227,8 @@ impl Sink for ModelSink {
             ref other => panic!("{other:?} is no row"),
         };
         // It takes only some of a large batch.
-        let (rows, is_exact) = (Vec::from_iter(records.iter().take(6).map(row)), self.is_exact);
+        let rows = Vec::from_iter(records.iter().take(6).map(row));
+        let is_exact = self.is_exact;
         let write = move |stored: &mut Vec<_>, position: &mut i64| {
             if *position > rows[0].0 {
                 return Written::until(*position);

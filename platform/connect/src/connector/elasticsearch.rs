@@ -111,7 +111,9 @@ impl Sink for ElasticsearchSink {
 
     async fn write(&mut self, partition: &Partition, mut records: &[Record]) -> Result<Written> {
         loop {
-            let (mut body, mut sent, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
+            let mut body = Vec::new();
+            let mut sent = Vec::new();
+            let mut rejected = Vec::new();
             for record in records.iter().filter(|record| record.header(header::SUPERSEDED).is_none()) {
                 match self.action(partition, record) {
                     Ok(lines) => {
@@ -208,10 +210,8 @@ impl ElasticsearchSink {
         if !(1..=ID_BYTES_MAX).contains(&id.len()) {
             return Err(format!("the key has {} bytes, and an id must have 1 to {ID_BYTES_MAX}", id.len()));
         }
-        let (index, version) = (
-            record.topic.to_lowercase(),
-            (u64::from(partition.generation) << OFFSET_BITS) + record.offset.cast_unsigned(),
-        );
+        let index = record.topic.to_lowercase();
+        let version = (u64::from(partition.generation) << OFFSET_BITS) + record.offset.cast_unsigned();
         let target = json!({"_index": index, "_id": id, "version": version, "version_type": "external"});
         if is_delete {
             return Ok(format!("{{\"delete\":{target}}}\n").into_bytes());

@@ -89,7 +89,8 @@ impl Sink for HttpSink {
 
 impl HttpSink {
     async fn send_each(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
-        let (deadline, mut written) = (Instant::now() + COMMIT_INTERVAL, None);
+        let deadline = Instant::now() + COMMIT_INTERVAL;
+        let mut written = None;
         for record in records {
             let mut body = Vec::new();
             match &record.value.value {
@@ -111,7 +112,8 @@ impl HttpSink {
     }
 
     async fn send_lines(&self, partition: &Partition, records: &[Record]) -> Result<Written> {
-        let (mut body, mut ends) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut ends = Vec::new();
         for record in records {
             match web::write_json(&record.value.value, &mut body) {
                 Ok(()) => body.push(b'\n'),
@@ -122,7 +124,8 @@ impl HttpSink {
         }
         let mut count = ends.len();
         loop {
-            let (first, last) = (&records[0], &records[count - 1]);
+            let first = &records[0];
+            let last = &records[count - 1];
             let offsets = format!("{}-{}", first.offset, last.offset);
             match self.post(partition, &offsets, body[..ends[count - 1]].to_vec()).await? {
                 None => return Ok(Written::through(last)),

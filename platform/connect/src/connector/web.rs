@@ -48,7 +48,8 @@ pub(super) fn write_json(value: &Value, out: &mut Vec<u8>) -> Result<(), String>
         Value::Bytes(bytes) => {
             let json: &RawValue = serde_json::from_slice(bytes).map_err(|error| format!("it is not JSON: {error}"))?;
             // Drops the white space between tokens, without a tree of many times the size.
-            let (mut is_in_string, mut is_escaped) = (false, false);
+            let mut is_in_string = false;
+            let mut is_escaped = false;
             out.extend(json.get().bytes().filter(|&byte| {
                 is_in_string ^= byte == b'"' && !is_escaped;
                 is_escaped = byte == b'\\' && !is_escaped;

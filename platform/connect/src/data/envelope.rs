@@ -78,7 +78,8 @@ impl Envelopes {
         let schema = schema_from_json(&Value::parse(text.as_bytes(), budget).map_err(|error| error.to_string())?)?;
         self.known_bytes += text.len();
         if self.known_bytes > KNOWN_BYTES_MAX {
-            (self.known, self.known_bytes) = (BTreeMap::new(), text.len());
+            self.known = BTreeMap::new();
+            self.known_bytes = text.len();
         }
         self.known.insert(text.to_owned(), Arc::clone(&schema));
         Ok(schema)
@@ -196,7 +197,8 @@ pub(super) fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Res
         (Type::Struct(fields), Value::Struct(found)) => {
             budget.charge(fields.len().saturating_sub(found.len()) * size_of::<(Arc<str>, Value)>())?;
             // Fields mostly come in the schema's order. The map takes the others.
-            let (mut in_order, mut others) = (found.into_iter().peekable(), BTreeMap::new());
+            let mut in_order = found.into_iter().peekable();
+            let mut others = BTreeMap::new();
             let mut conformed = Vec::with_capacity(fields.len());
             for Field { name, schema } in fields {
                 let value = in_order.next_if(|(it, _)| it == name).map(|(_, value)| value).or_else(|| {

@@ -78,7 +78,8 @@ fn avro_of(schema: &Schema, defined: &mut BTreeMap<String, Type>) -> Json {
         Type::Decimal { scale } => {
             // Avro allows neither a negative scale nor one above the precision.
             let precision = schema.parameters.get(PRECISION).and_then(|it| it.parse().ok()).unwrap_or(64_i32);
-            let (precision, scale) = (precision.saturating_sub(0.min(*scale)).max(*scale), 0.max(*scale));
+            let precision = precision.saturating_sub(0.min(*scale)).max(*scale);
+            let scale = 0.max(*scale);
             json!({"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale,
                    "connect.name": DECIMAL, "connect.version": 1, "connect.parameters": {"scale": scale.to_string()}})
         }
@@ -123,7 +124,8 @@ fn avro_of(schema: &Schema, defined: &mut BTreeMap<String, Type>) -> Json {
     if let (Some(name), None) = (&schema.name, json.get("connect.name")) {
         json["connect.name"] = json!(name);
         if let Some((logical, _)) = LOGICAL[..3].iter().find(|(_, known)| known == name) {
-            (json["logicalType"], json["connect.version"]) = (json!(logical), json!(1));
+            json["logicalType"] = json!(logical);
+            json["connect.version"] = json!(1);
         }
     }
     for (name, value) in &schema.parameters {

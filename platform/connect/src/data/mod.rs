@@ -88,7 +88,8 @@ pub(crate) fn is_placeholder(value: &Value) -> bool {
 impl Record {
     /// A record of a source.
     pub fn new(topic: impl Into<Arc<str>>, key: impl Into<Data>, value: impl Into<Data>) -> Self {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         Self {
             topic: topic.into(),
             key,

@@ -36,7 +36,8 @@ pub(crate) struct Schemas {
 
 impl Schemas {
     pub(crate) fn new(settings: &Settings, part: &'static str) -> Result<Self> {
-        let (setting, url) = (|name| settings.optional(&format!("{part}.converter.{name}")), "schema.registry.url");
+        let setting = |name| settings.optional(&format!("{part}.converter.{name}"));
+        let url = "schema.registry.url";
         let http = Http::new(setting(url).unwrap_or_default());
         let mut http = http.map_err(|error| Error::setting(&format!("{part}.converter.{url}"), error))?;
         if let Some(login) = setting("basic.auth.user.info") {
@@ -149,7 +150,8 @@ impl Schemas {
     }
 
     async fn register(&self, topic: &str, schema: &Schema) -> kauri_schema::Result<i32> {
-        let (part, avro) = (self.part, mapping::to_avro(schema));
+        let part = self.part;
+        let avro = mapping::to_avro(schema);
         let setting = |name: &str| self.settings.optional(&format!("{part}.converter.{name}"));
         let subject = match setting(&format!("{part}.subject.name.strategy")) {
             Some("record") => mapping::record_name(schema),

@@ -95,7 +95,8 @@ fn a_small_record_that_expands_is_refused() {
 
 #[test]
 fn work_on_a_dropped_schema_is_forgotten() {
-    let (mut results, result) = (PerSchema::new(), Arc::new(()));
+    let mut results = PerSchema::new();
+    let result = Arc::new(());
     for _ in 0..10 {
         results.get(&Schema::required(Type::Int8).into(), || Arc::clone(&result));
     }

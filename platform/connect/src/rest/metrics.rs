@@ -24,8 +24,8 @@ pub(super) async fn render(State(worker): State<Worker>) -> String {
     let tasks: Vec<_> = worker.tasks().into_iter().map(|(id, task)| (id, task.status(), task.counters())).collect();
     let mut text = worker.client().metrics().to_string();
     let mut family = |name: &str, help: &str, samples: Vec<(String, u64)>| {
-        let (name, kind) =
-            (format!("kauri_connect_{name}"), if name.ends_with("_total") { "counter" } else { "gauge" });
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("kauri_connect_{name}");
         writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}").ok();
         for (labels, value) in samples {
             writeln!(text, "{name}{labels} {value}").ok();

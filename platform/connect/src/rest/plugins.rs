@@ -46,7 +46,8 @@ pub(super) async fn validate(
         let value = json!({"name": name, "value": value, "recommended_values": words, "errors": own, "visible": true});
         json!({"definition": definition, "value": value})
     };
-    let (declared, mut configs) = (plugin.settings(), Vec::new());
+    let declared = plugin.settings();
+    let mut configs = Vec::new();
     for (setting, order) in declared.iter().zip(1..) {
         let words = if let Kind::Choice(words) = setting.kind { words } else { &[] };
         configs.push(entry(setting.name, definition(setting, order), setting.default, words));

@@ -130,8 +130,8 @@ impl NewState {
             record.value = Data::NULL;
             return Ok(true);
         }
-        let (marks, envelope) =
-            (self.deletes != Deletes::Tombstone && self.deletes != Deletes::Drop, record.value.schema.clone());
+        let marks = self.deletes != Deletes::Tombstone && self.deletes != Deletes::Drop;
+        let envelope = record.value.schema.clone();
         let part = if is_delete { "before" } else { "after" };
         fields::extract(&mut record.value, part)?;
         added.extend(marks.then(|| ("__deleted".into(), is_delete.to_string().into())));
@@ -214,7 +214,8 @@ impl Outbox {
         record.topic = self
             .route
             .apply(named("route.by.field")?.value.as_str().ok_or("the column of route.by.field has no text")?)?;
-        (record.key, record.placement) = (named("table.field.event.key")?, Placement::Ordered);
+        record.key = named("table.field.event.key")?;
+        record.placement = Placement::Ordered;
         record.headers.push(("id".to_owned(), header_of(&named("table.field.event.id")?.value)));
         let mut payload = named("table.field.event.payload")?;
         let is_empty = payload.value.is_null() || payload.value.as_str() == Some("");

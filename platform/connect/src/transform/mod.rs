@@ -350,8 +350,8 @@ fn build_all<'a, T>(
     direction: Direction,
     errors: &mut Vec<Error>,
 ) -> Vec<(&'a str, T, Settings)> {
-    let (names, prefix) =
-        (Vec::from_iter(split(config.get(list).map_or("", String::as_str))), |name| format!("{list}.{name}."));
+    let names = Vec::from_iter(split(config.get(list).map_or("", String::as_str)));
+    let prefix = |name| format!("{list}.{name}.");
     if names.len() > TRANSFORMS_MAX || names.iter().collect::<BTreeSet<_>>().len() < names.len() {
         errors.push(Error::setting(list, format!("list at most {TRANSFORMS_MAX}, and each once")));
         return Vec::new();

@@ -153,7 +153,8 @@ fn flatten(
     let absent =
         || schema.map_or(&[][..], Schema::fields).iter().map(|field| (Arc::clone(&field.name), Value::Null)).collect();
     for (name, value) in if let Value::Struct(fields) = value { fields } else { absent() } {
-        let (inner, name) = (schema.and_then(|schema| schema.field(&name)), format!("{prefix}{name}"));
+        let inner = schema.and_then(|schema| schema.field(&name));
+        let name = format!("{prefix}{name}");
         budget.charge_text(&name)?;
         if inner.map_or(matches!(value, Value::Struct(_)), |inner| matches!(inner.kind, Type::Struct(_))) {
             flatten(value, inner.map(|it| &**it), (&format!("{name}{delimiter}"), delimiter), flat, budget)?;

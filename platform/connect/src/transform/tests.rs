@@ -102,7 +102,8 @@ fn a_change_event_becomes_its_row() {
 
 #[test]
 fn settings_cannot_multiply_a_record() {
-    let (long, value) = ("x".repeat(6000), r#"{"a":{"b":"","c":""}}"#);
+    let long = "x".repeat(6000);
+    let value = r#"{"a":{"b":"","c":""}}"#;
     assert!(apply("MaskField", &[("fields", "a"), ("replacement", &long)], value).contains("in memory"));
     assert!(apply("InsertField", &[("static.field", &long), ("static.value", &long)], value).contains("in memory"));
     assert!(apply("RegexRouter", &[("regex", ".*"), ("replacement", &"$0".repeat(500))], value).contains("longer"));

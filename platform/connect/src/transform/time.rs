@@ -33,7 +33,8 @@ pub(super) struct Conversion {
 
 impl Pattern {
     pub(super) fn new(setting: &str, mut rest: &str) -> Result<Self> {
-        let (mut pieces, mut is_quoted) = (Vec::new(), false);
+        let mut pieces = Vec::new();
+        let mut is_quoted = false;
         if rest.len() > PATTERN_BYTES_MAX {
             return Err(Error::setting(setting, format!("it is longer than {PATTERN_BYTES_MAX} bytes")));
         }
@@ -66,7 +67,8 @@ impl Pattern {
     }
 
     pub(super) fn format(&self, millis: i64) -> String {
-        let ((year, month, day), time) = (calendar::date(millis.div_euclid(DAY_MILLIS)), millis.rem_euclid(DAY_MILLIS));
+        let (year, month, day) = calendar::date(millis.div_euclid(DAY_MILLIS));
+        let time = millis.rem_euclid(DAY_MILLIS);
         let numbers = [year, month, day, time / 3_600_000, time / 60_000 % 60, time / 1000 % 60, time % 1000];
         let text = |piece: &Piece| match *piece {
             Piece::Number(index) => format!("{:01$}", numbers[index], NUMBERS[index].len()),
@@ -84,7 +86,8 @@ impl Pattern {
             *rest = after;
             digits.parse().ok()
         }
-        let (mut numbers, mut zone_minutes) = ([1970, 1, 1, 0, 0, 0, 0], 0);
+        let mut numbers = [1970, 1, 1, 0, 0, 0, 0];
+        let mut zone_minutes = 0;
         for piece in &self.0 {
             match *piece {
                 Piece::Number(index) => numbers[index] = digits(&mut rest, NUMBERS[index].len())?,
@@ -109,10 +112,8 @@ impl Pattern {
 
 impl Conversion {
     pub(super) fn new(settings: &Settings) -> Result<Self> {
-        let (target, pattern) = (
-            settings.text("target.type"),
-            settings.optional("format").map(|it| Pattern::new("format", it)).transpose()?,
-        );
+        let target = settings.text("target.type");
+        let pattern = settings.optional("format").map(|it| Pattern::new("format", it)).transpose()?;
         if target == "string" && pattern.is_none() {
             return Err(Error::setting("format", "target.type=string needs it"));
         }

@@ -49,7 +49,8 @@ pub(super) struct Batches {
 
 impl Batches {
     pub(super) fn new(settings: &Settings) -> Self {
-        let (records_max, bytes_max) = (settings.integer("batch.size"), settings.integer("batch.bytes"));
+        let records_max = settings.integer("batch.size");
+        let bytes_max = settings.integer("batch.bytes");
         let linger = Duration::from_millis(settings.integer("linger.ms"));
         Self { all: BTreeMap::new(), bytes: 0, records_max, bytes_max, linger }
     }
@@ -68,7 +69,9 @@ impl Batches {
             let copy = |part: Option<Bytes>| part.map(|it| Bytes::copy_from_slice(&it));
             let headers =
                 record.headers.iter().map(|it| (String::from_utf8_lossy(&it.key).into_owned(), copy(it.value)));
-            (raw.key, raw.value, raw.headers) = (copy(record.key), copy(record.value), headers.collect());
+            raw.key = copy(record.key);
+            raw.value = copy(record.value);
+            raw.headers = headers.collect();
         }
 
         let partition = (record.topic, record.partition);

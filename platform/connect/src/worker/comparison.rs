@@ -44,8 +44,8 @@ pub(super) async fn run(task: &Task, config: &Config) -> Infallible {
         task.set_verification("off: it needs insert.mode=upsert, and verify.load.percent above 0".into(), Vec::new());
         return pending().await;
     }
-    let (key, wait) =
-        (format!("comparisons/{}", task.id.connector), Duration::from_millis(settings.integer("verify.wait.ms")));
+    let key = format!("comparisons/{}", task.id.connector);
+    let wait = Duration::from_millis(settings.integer("verify.wait.ms"));
     let (outcome, mut changes) = watch::channel(task.worker.0.offsets.rows().get::<Outcome>(&key).unwrap_or_default());
     let compare = async {
         loop {
@@ -123,8 +123,8 @@ async fn pass(task: &Task, (config, sink): (&Config, &Settings), wait: Duration,
             if task.worker.statuses(name).iter().any(|status| status.progress.is_some()) {
                 return Err(Error::fatal("it takes a snapshot"));
             }
-            let (sink, load_percent) =
-                (task.worker.setup().resolve(config)?, Some(sink.integer("verify.load.percent")));
+            let load_percent = Some(sink.integer("verify.load.percent"));
+            let sink = task.worker.setup().resolve(config)?;
             let secrets = (source.settings.clone(), sink.settings.clone());
             let verification =
                 Verification { source, sink, tables: &[], wait, load_percent, may_have_more, tell: &mut tell };

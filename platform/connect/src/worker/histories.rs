@@ -71,8 +71,8 @@ impl<'a> Histories<'a> {
             };
             Some((row, (topic?, history)))
         });
-        let (topic_ids, cleared) =
-            ((BTreeMap::new(), Instant::now()), config.settings.optional("warnings.clear").map(str::to_owned));
+        let topic_ids = (BTreeMap::new(), Instant::now());
+        let cleared = config.settings.optional("warnings.clear").map(str::to_owned);
         let sender =
             task.worker.topic(if task.worker.0.configs.is_in_memory() { &task.id.connector } else { "*" }).into();
         Self { task, sender, tables: tables.collect(), origins, has_followed: false, cleared, topic_ids }
@@ -92,8 +92,10 @@ impl<'a> Histories<'a> {
         self.tables.retain(|row, _| origins.contains(origin_of(row)));
         for (row, (topic, history)) in &mut self.tables {
             if self.cleared.is_some() && history.cleared != self.cleared {
-                (history.topic, history.topic_id) = (topic.to_string(), topic_id(self.task, topic).await?);
-                (history.warning, history.cleared) = (None, self.cleared.clone());
+                history.topic = topic.to_string();
+                history.topic_id = topic_id(self.task, topic).await?;
+                history.warning = None;
+                history.cleared = self.cleared.clone();
                 store(self.task, transaction, row, history).await?;
             }
         }
@@ -128,7 +130,8 @@ impl<'a> Histories<'a> {
         let Some(first) = new.first() else { return Ok(()) };
         let mut known = BTreeSet::from_iter(committed(self.task).into_iter().map(|(.., history)| history.topic));
         known.extend(["configs", "offsets", "status"].map(|table| self.task.worker.topic(table)));
-        let (routes, mut count) = (transforms.route_patterns(), 0);
+        let routes = transforms.route_patterns();
+        let mut count = 0;
         for topic in self.task.worker.client().admin().list_topics().await.map_err(cluster_error)? {
             let is_routed = !topic.starts_with('_') && routes.iter().any(|route| route.is_match(&topic));
             if let Some(origin) = new.iter().find(|it| ***it == *topic).or(is_routed.then_some(first))
@@ -187,7 +190,8 @@ impl<'a> Histories<'a> {
                 && it.topic_id.is_some()
         };
         if let Some((.., earlier)) = committed.iter().find(is_rerouted).filter(|_| !is_inherited) {
-            (history.topic, history.topic_id) = (earlier.topic.clone(), earlier.topic_id.clone());
+            history.topic = earlier.topic.clone();
+            history.topic_id = earlier.topic_id.clone();
         }
         store(self.task, transaction, row, &history).await?;
         self.tables.insert(row.to_owned(), (topic.into(), history));
@@ -204,9 +208,14 @@ impl<'a> Histories<'a> {
     ) -> Result<()> {
         let Some((topic, history)) = self.tables.get_mut(row) else { return Ok(()) };
         match (has_moved(), &history.topic_id) {
-            _ if is_truncation => (history.topic, history.topic_id, history.warning) = (topic.to_string(), None, None),
+            _ if is_truncation => {
+                history.topic = topic.to_string();
+                history.topic_id = None;
+                history.warning = None;
+            }
             (_, None) => {
-                (history.topic, history.topic_id) = (topic.to_string(), topic_id(self.task, topic).await?);
+                history.topic = topic.to_string();
+                history.topic_id = topic_id(self.task, topic).await?;
                 self.topic_ids.0.remove(&**topic);
             }
             (true, _) => history.warning = Some(MOVED.to_owned()),
@@ -219,7 +228,8 @@ impl<'a> Histories<'a> {
     pub(super) fn is_shared(&self, topic: &str) -> bool {
         let own =
             Vec::from_iter(self.tables.iter().filter(|(_, (to, _))| **to == *topic).map(|(row, _)| origin_of(row)));
-        let (worker, name) = (&self.task.worker, &self.task.id.connector);
+        let worker = &self.task.worker;
+        let name = &self.task.id.connector;
         // A deleted connector with the same origin is a predecessor.
         let is_other = |(connector, row, history): &(String, String, History)| {
             history.topic == topic
@@ -233,8 +243,8 @@ impl<'a> Histories<'a> {
     pub(super) async fn warnings(&mut self) -> Vec<String> {
         let begun = || self.tables.iter().filter(|(_, (_, history))| history.topic_id.is_some());
         if self.topic_ids.1 <= Instant::now() && begun().next().is_some() {
-            let (admin, topics) =
-                (self.task.worker.client().admin(), Vec::from_iter(begun().map(|(_, (it, _))| &**it)));
+            let admin = self.task.worker.client().admin();
+            let topics = Vec::from_iter(begun().map(|(_, (it, _))| &**it));
             if let Ok(Ok(found)) = timeout(CHECK_INTERVAL, admin.describe_topics(topics)).await {
                 self.topic_ids
                     .0

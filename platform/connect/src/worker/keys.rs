@@ -82,9 +82,11 @@ impl Keys {
         wanted: Option<i32>,
         converter: &mut Converter,
     ) -> Result<Self> {
-        let (row, topic_id) = (format!("keys/{connector}/{}", topic.name), topic.id.to_string());
+        let row = format!("keys/{connector}/{}", topic.name);
+        let topic_id = topic.id.to_string();
         let stored = worker.0.offsets.rows().get::<Stored>(&row);
-        let (partitions, mut has_changed) = (topic.partitions.len() as i32, false);
+        let partitions = topic.partitions.len() as i32;
+        let mut has_changed = false;
         let writes_ids = converter.schemas().is_some();
         let mut stored = match stored {
             Some(stored) if stored.topic_id == topic_id => stored,
@@ -108,7 +110,8 @@ impl Keys {
             }
         };
         if wanted == Some(partitions) && stored.partitions != partitions {
-            (stored.partitions, has_changed) = (partitions, true);
+            stored.partitions = partitions;
+            has_changed = true;
         }
         let has_moved = std::mem::replace(&mut stored.has_ids, writes_ids) != writes_ids;
         has_changed |= has_moved;
@@ -234,10 +237,8 @@ impl Form {
     fn of_prepared(converter: &Converter) -> Option<Self> {
         let registered = converter.schemas()?.prepared().ok()?;
         let schema = from_registry(registered, None)?;
-        let (names, avro) = (
-            schema.fields().iter().map(|it| it.name.to_string()).collect(),
-            (registered.id, registered.schema.text.clone()),
-        );
+        let names = schema.fields().iter().map(|it| it.name.to_string()).collect();
+        let avro = (registered.id, registered.schema.text.clone());
         Some(Self { names, schema: Some(schema_to_json(&schema).to_string()), avro: Some(avro) })
     }
 
@@ -247,7 +248,8 @@ impl Form {
             Type::Struct(fields) => fields.iter().map(|field| Arc::clone(&field.schema)).collect(),
             _ => vec![Arc::clone(schema)],
         };
-        let (new, named) = (parts(schema), schema.fields());
+        let new = parts(schema);
+        let named = schema.fields();
         let old = match &self.schema {
             Some(text) => parts(&schema_from_json(&Value::from_json(text.as_bytes()).ok()?).ok()?),
             None => new.iter().map(|_| Arc::new(Schema::required(Type::Int64))).collect(),
@@ -263,7 +265,8 @@ impl Form {
             [Type::Int8, Type::Int16, Type::Int32, Type::Int64].iter().position(|it| it == kind).map(|at| 8 << at)
         };
         let field = |(index, old): (usize, &Arc<Schema>)| {
-            let (new, old_bits) = (&new[index], bits(&old.kind));
+            let new = &new[index];
+            let old_bits = bits(&old.kind);
             // A name gives a number its unit. Text means the same with any name.
             let is_same = (old.name == new.name || new.kind == Type::String)
                 && (old.kind == new.kind || old_bits.and(bits(&new.kind)).is_some());

@@ -32,7 +32,9 @@ pub(super) async fn stay_in_group(client: Client, group: String, topic: String) 
 }
 
 pub(super) async fn list(client: Client, group: String, name: String, members: watch::Sender<BTreeSet<String>>) {
-    let (admin, mut listed_at, mut unique_at) = (client.admin(), Instant::now(), Instant::now());
+    let admin = client.admin();
+    let mut listed_at = Instant::now();
+    let mut unique_at = Instant::now();
     loop {
         let described = timeout(REQUEST_TIMEOUT, admin.describe_group(&group)).await.ok().and_then(Result::ok);
         let names: Vec<_> = described.iter().flat_map(|it| &it.members).map(|it| it.client_id.to_string()).collect();

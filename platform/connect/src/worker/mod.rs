@@ -99,14 +99,16 @@ impl Worker {
             ));
         }
         let open = |table: &str| Table::open(&client, format!("{group}-{table}"));
-        let (offsets, is_standalone) = (open("offsets").await?, own.is_some());
+        let offsets = open("offsets").await?;
+        let is_standalone = own.is_some();
         let (configs, statuses, members) = match is_standalone {
             true => (Table::in_memory(), Table::in_memory(), BTreeSet::from([name.to_owned()])),
             false => (open("configs").await?, open("status").await?, BTreeSet::new()),
         };
         configs.catch_up().await?;
-        let (group, name, members) = (group.to_owned(), name.to_owned(), watch::Sender::new(members));
-        let (tasks, status_changed) = Default::default();
+        let group = group.to_owned();
+        let name = name.to_owned();
+        let members = watch::Sender::new(members);
         let inner = Inner {
             setup,
             client,
@@ -117,8 +119,8 @@ impl Worker {
             offsets,
             statuses,
             members,
-            tasks,
-            status_changed,
+            tasks: watch::Sender::default(),
+            status_changed: Notify::new(),
         };
         let worker = Self(Arc::new(inner));
         for config in own.into_iter().flatten() {
@@ -225,19 +227,19 @@ impl Worker {
         let rows = self.0.configs.rows();
         let owners = plan::assign(&Connector::read_all(&rows), &self.0.members.borrow());
         let status = |id: TaskId| {
-            let (worker, generation) = (owners.get(&id).cloned(), Generation::of(&rows, &id));
+            let worker = owners.get(&id).cloned();
+            let generation = Generation::of(&rows, &id);
             // A dead worker cannot withdraw what it has reported.
             let reported = self.0.statuses.rows().get::<Status>(&id.to_string());
             let reported = reported.filter(|status| status.worker == worker && status.generation == generation);
-            let (trace, warnings, progress, verification, topics) = Default::default();
             reported.unwrap_or(Status {
                 state: State::Unassigned,
                 worker,
-                trace,
-                warnings,
-                progress,
-                verification,
-                topics,
+                trace: None,
+                warnings: Vec::new(),
+                progress: None,
+                verification: None,
+                topics: BTreeSet::new(),
                 generation,
             })
         };

@@ -75,7 +75,8 @@ impl<'a> Output<'a> {
                         self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
                         record.headers.push((header::SENDER.to_owned(), Some(self.histories.sender.clone())));
                     }
-                    let (name, is_truncation) = (Arc::clone(&record.topic), record.placement == Placement::All);
+                    let name = Arc::clone(&record.topic);
+                    let is_truncation = record.placement == Placement::All;
                     let row = self.histories.prepare(transaction, &topic, &name).await?;
                     let reason = self.send_one(transaction, record).await?.err();
                     if reason.is_none() {
@@ -100,7 +101,8 @@ impl<'a> Output<'a> {
             let mut json = Vec::new();
             key.write_json(&mut json);
             json.truncate(LETTER_KEY_BYTES_MAX);
-            let (name, reason) = (&self.task.id.connector, printable(&self.config.settings, &reason));
+            let name = &self.task.id.connector;
+            let reason = printable(&self.config.settings, &reason);
             let letter = NewRecord::new("").key(json).header("__connect.errors.topic", &*topic);
             let letter = letter.header("__connect.errors.connector.name", name);
             let letter = letter.header("__connect.errors.exception.message", &reason);
@@ -113,7 +115,8 @@ impl<'a> Output<'a> {
     /// The inner error says why the record cannot be written.
     async fn send_one(&mut self, transaction: &mut Transaction<'_>, record: Record) -> Result<Result<(), String>> {
         let Record { topic: name, key, value, timestamp, mut headers, placement, .. } = record;
-        let (topic, worker) = (self.topics.get_mut(&name).expect("the topic was opened"), &self.task.worker);
+        let topic = self.topics.get_mut(&name).expect("the topic was opened");
+        let worker = &self.task.worker;
         self.config.keys.prepare_write(&name, &key, placement).await?;
         self.config.values.prepare_write(&name, &value, placement).await?;
         let (key, partition) = match topic.keys.encode(key, &mut self.config.keys) {
@@ -172,7 +175,8 @@ impl<'a> Output<'a> {
 
     /// Creates the topic if it is missing.
     async fn open(&mut self, name: &Arc<str>) -> Result<()> {
-        let (settings, mut new) = (&self.config.settings, NewTopic::new(name));
+        let settings = &self.config.settings;
+        let mut new = NewTopic::new(name);
         let default = |key: &str| settings.optional(&format!("topic.creation.default.{key}"));
         let partitions = default("partitions").and_then(|count| count.parse().ok());
         new = partitions.into_iter().fold(new, NewTopic::partitions);

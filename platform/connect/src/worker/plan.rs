@@ -114,7 +114,8 @@ pub(super) fn restart_row(task: &TaskId) -> (String, Option<Vec<u8>>) {
 /// The worker of each task, by rendezvous hashing with a bound on each worker's count. A task whose `worker` is
 /// absent has none.
 pub(super) fn assign(connectors: &[Connector], workers: &BTreeSet<String>) -> BTreeMap<TaskId, String> {
-    let (mut owners, mut free) = (BTreeMap::new(), Vec::new());
+    let mut owners = BTreeMap::new();
+    let mut free = Vec::new();
     for connector in connectors {
         match connector.config.get("worker").filter(|name| !name.is_empty()) {
             Some(name) if workers.contains(name) => owners.extend(connector.tasks().map(|task| (task, name.clone()))),
@@ -154,7 +155,8 @@ mod tests {
     #[test]
     fn tasks_are_spread_evenly_and_most_stay_when_a_worker_joins() {
         let connectors = [sink("a", &[("tasks.max", "100")])];
-        let (before, after) = (assign(&connectors, &workers(9)), assign(&connectors, &workers(10)));
+        let before = assign(&connectors, &workers(9));
+        let after = assign(&connectors, &workers(10));
         for worker in workers(10) {
             assert_eq!(after.values().filter(|it| **it == worker).count(), 10);
         }

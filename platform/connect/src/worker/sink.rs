@@ -62,7 +62,8 @@ pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()
 pub(crate) async fn find_topics(worker: &Worker, config: &Checked) -> Result<(BTreeSet<Str>, Vec<String>)> {
     let admin = worker.client().admin();
     if let Some(pattern) = config.settings.optional("topics.regex") {
-        let (regex, all) = (whole_match("topics.regex", pattern)?, admin.list_topics().await.map_err(cluster_error)?);
+        let regex = whole_match("topics.regex", pattern)?;
+        let all = admin.list_topics().await.map_err(cluster_error)?;
         let is_read =
             |topic: &Str| regex.is_match(topic) && !topic.starts_with("__") && Some(&**topic) != config.dead_letters();
         let topics = BTreeSet::from_iter(all.into_iter().filter(is_read));
@@ -126,7 +127,8 @@ struct Stall {
 
 impl<'a, S: Sink> Running<'a, S> {
     async fn start(task: &'a Task, config: &'a mut Checked) -> Result<Self> {
-        let (sink, client) = (S::open(&config.settings).await?, task.worker.client());
+        let sink = S::open(&config.settings).await?;
+        let client = task.worker.client();
         if let Some(topic) = config.dead_letters() {
             ensure_topic(client, topic, NewTopic::new(topic)).await?;
         }
@@ -143,11 +145,11 @@ impl<'a, S: Sink> Running<'a, S> {
         let subscribe = topics.iter().fold(client.subscribe(&first), |subscribe, topic| subscribe.topic(topic));
         let subscribe = subscribe.group(&group_of(&task.id.connector)).manual_commits().session_timeout(SESSION);
         let subscribe = subscribe.consumer_config(|consumer| {
-            (consumer.prefetch_bytes, consumer.fetch_bytes) = (PREFETCH_BYTES, PREFETCH_BYTES / 2);
+            consumer.prefetch_bytes = PREFETCH_BYTES;
+            consumer.fetch_bytes = PREFETCH_BYTES / 2;
         });
         let subscription = subscribe.await.map_err(cluster_error)?;
         task.opened();
-        let (topic_ids, committed, stalls, losses) = Default::default();
         Ok(Self {
             task,
             subscription,
@@ -156,11 +158,11 @@ impl<'a, S: Sink> Running<'a, S> {
             batches: Batches::new(&config.settings),
             config,
             topics: (topics, warnings, Instant::now() + LAG_INTERVAL),
-            topic_ids,
-            committed,
+            topic_ids: BTreeMap::new(),
+            committed: BTreeMap::new(),
             checked: (BTreeSet::new(), Instant::now()),
-            stalls,
-            losses,
+            stalls: BTreeMap::new(),
+            losses: BTreeSet::new(),
             late: BTreeSet::new(),
             replaced: BTreeSet::new(),
             repeated: BTreeSet::new(),
@@ -188,12 +190,15 @@ impl<'a, S: Sink> Running<'a, S> {
         self.report();
         let end = self.stalls.values().filter_map(|it| it.resume_at).fold(Instant::now() + LAG_INTERVAL, Instant::min);
         let task = self.task;
-        let (stopping, timer) = (task.stopping(), sleep_until(end));
+        let stopping = task.stopping();
+        let timer = sleep_until(end);
         tokio::pin!(stopping, timer);
-        let (mut count, mut due) = (0, None);
+        let mut count = 0;
+        let mut due = None;
         loop {
             if count != self.batches.len() {
-                (count, due) = (self.batches.len(), None);
+                count = self.batches.len();
+                due = None;
                 if let Some((due_at, partition)) = self.batches.oldest().filter(|(at, _)| *at <= timer.deadline()) {
                     timer.as_mut().reset(due_at);
                     due = Some(partition);
@@ -277,7 +282,11 @@ impl<'a, S: Sink> Running<'a, S> {
         let Some((has_kept, receipt)) = self.call(key, offset, review).await? else { return Ok(false) };
         let lost_for = if has_kept { start.lost_for } else { Some(self.task.generation) };
         self.losses.extend((!has_kept).then(|| key.clone()));
-        starts::update(self.task, &self.partition(key), |it| (it.receipt, it.lost_for) = (receipt, lost_for)).await?;
+        starts::update(self.task, &self.partition(key), |it| {
+            it.receipt = receipt;
+            it.lost_for = lost_for;
+        })
+        .await?;
         Ok(true)
     }
 
@@ -291,7 +300,8 @@ impl<'a, S: Sink> Running<'a, S> {
         if self.start_of(key).is_some() {
             return Ok(());
         }
-        let (topic_id, committed) = (self.topic_ids.get(&key.0).cloned(), self.assigned_at(key));
+        let topic_id = self.topic_ids.get(&key.0).cloned();
+        let committed = self.assigned_at(key);
         let is_late = committed.is_none() && self.is_late(key).await?;
         starts::begin(self.task, (&key.0, key.1), starts::Beginning { topic_id, offset, committed, is_late }).await
     }
@@ -346,7 +356,8 @@ impl<'a, S: Sink> Running<'a, S> {
             self.reject(key, raws, std::mem::take(&mut unreadable)).await?;
         }
 
-        let (mut rest, mut stored) = (&records[..], raws[0].offset);
+        let mut rest = &records[..];
+        let mut stored = raws[0].offset;
         while let Some(first) = rest.first() {
             let same_topic = &rest[..rest.iter().take_while(|record| record.topic == first.topic).count()];
             let write = async |sink: &mut S, partition: &Partition| sink.write(partition, same_topic).await;
@@ -407,7 +418,8 @@ impl<'a, S: Sink> Running<'a, S> {
             let value = values
                 .decode(raw.value.as_ref(), budget)
                 .map_err(|why| failed("VALUE_CONVERTER", format!("value.converter cannot read the value: {why}")))?;
-            let (timestamp, headers) = (Some(raw.timestamp), raw.headers.clone());
+            let timestamp = Some(raw.timestamp);
+            let headers = raw.headers.clone();
             let record =
                 Record { timestamp, headers, offset: raw.offset, ..Record::new(Arc::clone(&topic), key, value) };
             let record =
@@ -424,7 +436,9 @@ impl<'a, S: Sink> Running<'a, S> {
                 _ => Ok(record),
             }
         };
-        let (mut records, mut unreadable, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut unreadable = Vec::new();
+        let mut bytes = 0;
         for (index, raw) in raws.iter().enumerate() {
             let mut budget = Budget::new(self.batches.budget_bytes());
             keys.prepare_read(raw.key.as_ref()).await?;
@@ -484,7 +498,8 @@ impl<'a, S: Sink> Running<'a, S> {
             Some(sink) => sink,
             None => {
                 // The password may have been replaced.
-                (self.config.settings, self.checked.0) = (self.task.fresh_settings()?, BTreeSet::new());
+                self.config.settings = self.task.fresh_settings()?;
+                self.checked.0 = BTreeSet::new();
                 S::open(&self.config.settings).await?
             }
         };
@@ -507,7 +522,8 @@ impl<'a, S: Sink> Running<'a, S> {
         let Some((stored, committed)) = stored.zip(committed).filter(|(stored, committed)| stored < committed) else {
             return Ok(Some(sink));
         };
-        let (topic, partition) = (&partition.topic, partition.index);
+        let topic = &partition.topic;
+        let partition = partition.index;
         tracing::warn!(task = %self.task.id, topic, partition, stored, committed, "the other system is behind, and gets its records again");
         self.committed.insert(key.clone(), stored);
         self.batches.take(key);
@@ -520,7 +536,9 @@ impl<'a, S: Sink> Running<'a, S> {
     /// repeats some. `stored` is the sink's own position, and `next` the offset that is about to be written.
     async fn check_without_offset(&mut self, key: &Key, stored: Option<i64>, next: Option<i64>) -> Result<()> {
         let Some(start) = self.start_of(key) else { return Ok(()) };
-        let ((topic, index), task, needed) = (key, self.task, stored.or(start.offset).unwrap_or(0));
+        let (topic, index) = key;
+        let task = self.task;
+        let needed = stored.or(start.offset).unwrap_or(0);
         if next.is_none_or(|next| next > needed) {
             let offsets = task.worker.client().admin().offsets(topic).await.map_err(cluster_error)?;
             if let Some(oldest) = offsets.get(index).map(|it| it.start).filter(|oldest| *oldest > needed) {
@@ -586,7 +604,8 @@ impl<'a, S: Sink> Running<'a, S> {
     /// Writes dead letters, or else stalls the partition at the first rejected record. Returns whether it goes on.
     async fn reject(&mut self, key: &Key, raws: &[Raw], rejections: Vec<Rejection>) -> Result<bool> {
         let Some(first) = rejections.first() else { return Ok(true) };
-        let ((topic, index), waited) = (key, self.stalled_since(key, first.offset).elapsed());
+        let (topic, index) = key;
+        let waited = self.stalled_since(key, first.offset).elapsed();
         let Some(dead_letters) = self.dead_letters.as_ref().filter(|_| waited >= first.patience) else {
             let record = format!("the record at offset {} of {topic}-{index}", first.offset);
             let message = match waited < first.patience {

@@ -14,7 +14,8 @@ use crate::{Error, Result, Source, config::Checked};
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<()> {
-    let (worker, name) = (&task.worker, task.id.connector.as_str());
+    let worker = &task.worker;
+    let name = task.id.connector.as_str();
     let start = async {
         let transactions = worker.fence(name).await?;
         let stored = worker.position(name).await?;
@@ -35,7 +36,8 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
     task.opened();
 
     let linger = Duration::from_millis(config.settings.integer("linger.ms"));
-    let (settings, mut report_at) = (config.settings.clone(), Instant::now());
+    let settings = config.settings.clone();
+    let mut report_at = Instant::now();
     let mut output = Output::new(task, config, origins).await?;
     loop {
         if report_at <= Instant::now() {
@@ -57,7 +59,9 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
             continue;
         }
         let mut transaction = transactions.begin().await.map_err(cluster_error)?;
-        let (deadline, mut count, mut failure) = (Instant::now() + linger, 0, None);
+        let deadline = Instant::now() + linger;
+        let mut count = 0;
+        let mut failure = None;
         output.follow::<S>(&mut transaction, &position).await?;
         while !records.is_empty() {
             count += output.send(&mut transaction, std::mem::take(&mut records)).await?;

@@ -54,7 +54,8 @@ pub(super) fn get(worker: &Worker, connector: &str, (topic, index): (&str, i32),
 
 /// Stores the start of a partition with this id of its topic, unless there is one.
 pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: Beginning) -> Result<()> {
-    let (worker, connector) = (&task.worker, &task.id.connector);
+    let worker = &task.worker;
+    let connector = &task.id.connector;
     let Beginning { topic_id, offset, committed, is_late } = beginning;
     worker.0.offsets.catch_up().await?;
     if get(worker, connector, (topic, index), topic_id.as_deref()).is_some() {
@@ -90,7 +91,9 @@ pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: B
 
 /// Applies `change` to the partition's [`Start`] row, if one exists. Writes the row only if it has changed.
 pub(super) async fn update(task: &Task, partition: &Partition, change: impl FnOnce(&mut Start)) -> Result<()> {
-    let (worker, connector, key) = (&task.worker, &task.id.connector, (partition.topic.as_str(), partition.index));
+    let worker = &task.worker;
+    let connector = &task.id.connector;
+    let key = (partition.topic.as_str(), partition.index);
     let Some(old) = get(worker, connector, key, partition.topic_id.as_deref()) else { return Ok(()) };
     let mut new = old.clone();
     change(&mut new);
@@ -104,7 +107,8 @@ async fn put(worker: &Worker, connector: &str, (topic, index): (&str, i32), star
 /// Lets the sink begin anew. Its generations stay, because the other system may remember them.
 pub(super) async fn forget(worker: &Worker, connector: &str) -> Result<()> {
     worker.0.offsets.catch_up().await?;
-    let (prefix, table) = (format!("starts/{connector}/"), &worker.0.offsets);
+    let prefix = format!("starts/{connector}/");
+    let table = &worker.0.offsets;
     let rows = {
         let rows = table.rows();
         let forgotten = |key: &str| Some(row(key.to_owned(), &Start { offset: None, ..rows.get(key)? }));

@@ -23,7 +23,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs tasks until `shutdown`, and then stops them.
 pub(super) async fn supervise(worker: &Worker, shutdown: impl Future<Output = ()>) {
     let inner = &*worker.0;
-    let (mut configs, mut members, mut running) = (inner.configs.changes(), inner.members.subscribe(), JoinSet::new());
+    let mut configs = inner.configs.changes();
+    let mut members = inner.members.subscribe();
+    let mut running = JoinSet::new();
     tokio::pin!(shutdown);
     loop {
         let mut wanted = wanted(worker);
@@ -89,7 +91,8 @@ pub(super) async fn report(worker: Worker) {
         timeout(REPORT_INTERVAL, inner.status_changed.notified()).await.ok();
         let mut changed = Vec::new();
         for (id, task) in worker.tasks().iter().filter(|(_, task)| !task.is_stopping()) {
-            let (key, status) = (id.to_string(), task.status());
+            let key = id.to_string();
+            let status = task.status();
             if inner.statuses.rows().get::<Status>(&key).as_ref() != Some(&status) {
                 changed.push(row(key, &status));
             }

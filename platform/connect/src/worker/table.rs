@@ -90,7 +90,8 @@ impl Table {
         if config.get("cleanup.policy").and_then(|entry| entry.value.as_deref()) != Some("compact") {
             return Err(Error::fatal(format!("retention would delete from {name}; set its cleanup.policy to compact")));
         }
-        let (rows, (waits, requests)) = (watch::Sender::default(), mpsc::unbounded_channel());
+        let rows = watch::Sender::default();
+        let (waits, requests) = mpsc::unbounded_channel();
         let (refuse, refusal) = watch::channel(None);
         tokio::spawn(follow(client.clone(), name.clone(), rows.clone(), requests, refuse));
         Ok(Self { rows, topic: Some(Topic { client: client.clone(), name, waits, refusal }) })
@@ -169,7 +170,8 @@ async fn follow(
     mut requests: mpsc::UnboundedReceiver<Wait>,
     refuse: watch::Sender<Option<Error>>,
 ) {
-    let (mut waits, mut start) = (Vec::<Wait>::new(), Start::Earliest);
+    let mut waits = Vec::<Wait>::new();
+    let mut start = Start::Earliest;
     loop {
         let following = async {
             let mut records =

@@ -110,8 +110,14 @@ pub(crate) struct Task {
 
 impl Task {
     pub(super) fn new(worker: &Worker, id: TaskId, generation: Generation, config: Option<Config>) -> Arc<Self> {
-        let (is_stopping, report) = Default::default();
-        Arc::new(Self { worker: worker.clone(), id, generation, config, is_stopping, report })
+        Arc::new(Self {
+            worker: worker.clone(),
+            id,
+            generation,
+            config,
+            is_stopping: watch::Sender::new(false),
+            report: Mutex::default(),
+        })
     }
 
     /// Runs the connector until [`Task::stop`]. References are resolved at each start, so a new password takes effect.
@@ -187,7 +193,9 @@ impl Task {
         } else {
             tracing::error!(task = %self.id, %error, ?pause, "a task has failed, and will restart");
         }
-        (report.has_started, report.failure, report.opened_at) = (true, Some(error), None);
+        report.has_started = true;
+        report.failure = Some(error);
+        report.opened_at = None;
         report.counters.errors += 1;
         self.worker.report_soon();
         pause
@@ -196,14 +204,16 @@ impl Task {
     /// The connector is open.
     pub(super) fn opened(&self) {
         let mut report = self.report();
-        (report.has_started, report.opened_at) = (true, Some(Instant::now()));
+        report.has_started = true;
+        report.opened_at = Some(Instant::now());
         self.worker.report_soon();
     }
 
     /// The task has committed something, so its failures are over.
     pub(super) fn committed(&self, records: usize) {
         let mut report = self.report();
-        (report.failure, report.retries) = (None, 0);
+        report.failure = None;
+        report.retries = 0;
         report.counters.records += records as u64;
     }
 
@@ -271,8 +281,8 @@ impl Task {
         let (verification, differences) = report.verification.clone();
         warnings.extend(differences);
         let failures = Vec::from_iter(report.failure.iter().map(Error::to_string).chain(failures));
-        let (worker, trace) =
-            (Some(self.worker.name().to_owned()), (!failures.is_empty()).then(|| failures.join("\n")));
+        let worker = Some(self.worker.name().to_owned());
+        let trace = (!failures.is_empty()).then(|| failures.join("\n"));
         Status {
             state,
             worker,

@@ -99,7 +99,8 @@ impl Server {
             || Error::setting("url", "write it as scheme://user@host:port/database, with no parameter but sslmode");
         let url = Url::parse(settings.text("url")).map_err(|_| malformed())?;
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let (user, database) = (decode(url.username()), decode(url.path().trim_start_matches('/')));
+        let user = decode(url.username());
+        let database = decode(url.path().trim_start_matches('/'));
         let host = match url.host().ok_or_else(malformed)? {
             Host::Ipv6(address) => address.to_string(),
             host => host.to_string(),

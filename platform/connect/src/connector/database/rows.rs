@@ -86,7 +86,10 @@ impl Cursor {
         // The key may have changed, and the snapshot then begins again.
         let after = if self.after.len() == names.len() { R::after(&names, &self.after) } else { "true".to_owned() };
         let rest = format!(" AND ({after}) ORDER BY {} LIMIT {}", names.join(", "), self.limit);
-        let (mut found, mut rows, mut count, mut bytes) = (database.select(shape, &rest).await?, Vec::new(), 0, 0);
+        let mut found = database.select(shape, &rest).await?;
+        let mut rows = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(row) = within(STATEMENT_TIMEOUT, "a row", found.try_next()).await? {
             count += 1;
             if bytes < BYTES_MAX {

@@ -34,7 +34,8 @@ pub(super) fn in_unit(micros: i64, digits: u8) -> Value {
 
 /// `HH:MM:SS.ffffff` with so many digits after the point. MySQL's times can be negative, and longer than a day.
 pub(super) fn time_text(micros: i64, digits: u8) -> String {
-    let (sign, seconds) = (if micros < 0 { "-" } else { "" }, (micros / SECOND_MICROS).abs());
+    let sign = if micros < 0 { "-" } else { "" };
+    let seconds = (micros / SECOND_MICROS).abs();
     let fraction = (micros % SECOND_MICROS).abs();
     let mut text = format!("{sign}{:02}:{:02}:{:02}.{fraction:06}", seconds / 3600, seconds / 60 % 60, seconds % 60);
     text.truncate(text.len() - if digits == 0 { 7 } else { 6 - usize::from(digits.min(6)) });

@@ -114,14 +114,17 @@ impl Verification<'_> {
                 "name the file of a postgres-source or a mysql-source, and then that of a sql-sink",
             ));
         }
-        let (source, sink) = (&self.source.settings.clone(), &self.sink.settings.clone());
+        let source = &self.source.settings.clone();
+        let sink = &self.sink.settings.clone();
         with_rows!(source, source, true, from => with_rows!(sink, source, false, to => self.all_tables(from, to).await))
     }
 
     async fn all_tables<S: Rows, C: Rows>(&mut self, mut source: S, mut copy: C) -> Result<()> {
-        let (options, sink) = (Options::new(&self.source.settings)?, self.sink.settings.clone());
+        let options = Options::new(&self.source.settings)?;
+        let sink = self.sink.settings.clone();
         let wanted = self.tables.iter().map(|pattern| whole_match("--table", pattern)).collect::<Result<Vec<_>>>()?;
-        let (is_read, mut pairs) = (topic_filter(&sink)?, Vec::new());
+        let is_read = topic_filter(&sink)?;
+        let mut pairs = Vec::new();
         source.limit_lock_waits(LOCK_WAIT).await?;
         copy.limit_lock_waits(LOCK_WAIT).await?;
         for (name, _) in
@@ -318,10 +321,9 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             Some((schema, table)) => TableName::new(schema, table),
             None => TableName::new(&copy.schema_of(target).await?, target),
         };
-        let (shape, unused) = (
-            source.shape(name).await?,
-            SourceFields { connector: "", database: None, coordinates: [("", Type::Int64), ("", Type::Int64)] },
-        );
+        let shape = source.shape(name).await?;
+        let unused =
+            SourceFields { connector: "", database: None, coordinates: [("", Type::Int64), ("", Type::Int64)] };
         let table = Table::new(options, &unused, name, (&shape.fields, &shape.key))
             .map_err(|why| Error::fatal(format!("the table {why}")))?;
         let copy_shape = match copy.shape(&target).await {
@@ -339,7 +341,8 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             }
             found => found?,
         };
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for (index, field) in table.fields().iter().enumerate().filter(|_| !copy_shape.fields.is_empty()) {
             let find = |is_same: &dyn Fn(&str) -> bool| copy_shape.fields.iter().position(|it| is_same(&it.name));
             let Some(at) = find(&|it| *it == *field.name).or_else(|| find(&|it| it.eq_ignore_ascii_case(&field.name)))
@@ -398,7 +401,8 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
     }
 
     async fn compare_by_keys(&mut self) -> Result<()> {
-        let (key, mut suspects) = (self.key.clone(), BTreeMap::new());
+        let key = self.key.clone();
+        let mut suspects = BTreeMap::new();
         let key_of = |cells: &Cells| Vec::from_iter(key.iter().map(|&at| cells[at].clone()));
         let is_background = self.verification.load_percent.is_some();
         for is_source in [true, false].into_iter().take(if self.report.may_have_more { 1 } else { 2 }) {
@@ -445,19 +449,24 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
 
     /// Looks at rows again, until each was equal once or has differed for the whole wait.
     async fn settle(&mut self, mut suspects: BTreeMap<Cells, Suspect>) -> Result<()> {
-        let (key, wait, began, positions) =
-            (self.key.clone(), self.verification.wait, Instant::now(), self.positions().await?);
+        let key = self.key.clone();
+        let wait = self.verification.wait;
+        let began = Instant::now();
+        let positions = self.positions().await?;
         while !suspects.is_empty() {
             let literals = |side: usize| Vec::from_iter(suspects.values().map(|suspect| &suspect.literals[side]));
-            let (ours, read_at) = (self.source.look_up(&key, &literals(0)).await?, Instant::now());
-            let (theirs, is_written) =
-                (self.copy.look_up(&key, &literals(1)).await?, self.positions().await? != positions);
+            let ours = self.source.look_up(&key, &literals(0)).await?;
+            let read_at = Instant::now();
+            let theirs = self.copy.look_up(&key, &literals(1)).await?;
+            let is_written = self.positions().await? != positions;
             for (cells, mut suspect) in std::mem::take(&mut suspects) {
-                let (ours, theirs) = (ours.get(&cells), theirs.get(&cells));
+                let ours = ours.get(&cells);
+                let theirs = theirs.get(&cells);
                 if ours == theirs || ours.is_none() && self.report.may_have_more {
                     continue;
                 } else if hash(ours) != suspect.version.0 {
-                    (suspect.version, suspect.changes) = ((hash(ours), read_at), suspect.changes + 1);
+                    suspect.version = (hash(ours), read_at);
+                    suspect.changes = suspect.changes + 1;
                 }
                 if suspect.changes >= CHANGES_MAX && is_written && theirs.is_some() && began.elapsed() >= wait {
                     self.report.changing += 1;
@@ -520,7 +529,8 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
     /// Compares as multisets. The copy must have each row as often as the source had it at some time around.
     async fn compare_whole(&mut self) -> Result<()> {
         if self.verification.load_percent.is_some() {
-            let (beyond, mut is_large) = (format!(" LIMIT 1 OFFSET {BACKGROUND_WHOLE_ROWS_MAX}"), false);
+            let beyond = format!(" LIMIT 1 OFFSET {BACKGROUND_WHOLE_ROWS_MAX}");
+            let mut is_large = false;
             self.source.read(&beyond, |_| is_large = true).await?;
             self.copy.read(&beyond, |_| is_large = true).await?;
             if is_large {
@@ -535,12 +545,14 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             })
             .await?;
         self.report.rows = bounds.values().map(|(count, _)| u64::from(*count)).sum();
-        let (mut is_first, began) = (true, Instant::now());
+        let mut is_first = true;
+        let began = Instant::now();
         loop {
             let is_last = !is_first && began.elapsed() >= self.verification.wait;
             let [mut ours, mut theirs] = [(); 2].map(|()| BTreeMap::<u64, (u32, Option<Cells>)>::new());
             let count = |counts: &mut BTreeMap<u64, (u32, Option<Cells>)>, cells: Cells| {
-                let (row, keeps) = (hash(Some(&cells)), is_last && counts.len() <= DIFFERENCES_MAX);
+                let row = hash(Some(&cells));
+                let keeps = is_last && counts.len() <= DIFFERENCES_MAX;
                 if is_first || bounds.contains_key(&row) {
                     counts.entry(row).or_insert((0, keeps.then_some(cells))).0 += 1;
                 }
@@ -551,7 +563,8 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             for &row in BTreeSet::from_iter(bounds.keys().chain(ours.keys()).chain(theirs.keys())) {
                 let [ours, theirs] = [&ours, &theirs].map(|counts| counts.get(&row).map_or(0, |(count, _)| *count));
                 let (least, most) = bounds.get(&row).copied().unwrap_or_default();
-                let (least, most) = (least.min(ours), most.max(ours));
+                let least = least.min(ours);
+                let most = most.max(ours);
                 let differs = theirs < least || theirs > most && !self.report.may_have_more;
                 left.extend(differs.then_some((row, (theirs, least, most))));
             }

@@ -197,7 +197,8 @@ impl Files {
     /// Opens a file unless it is open. One without a mark is followed only if a pattern matches it. Returns `false`
     /// if the path no longer leads to this file.
     fn follow(&mut self, path: &Path, metadata: &Metadata, is_matched: bool, now: Instant) -> Result<bool> {
-        let (inode, device) = (metadata.ino(), metadata.dev());
+        let inode = metadata.ino();
+        let device = metadata.dev();
         let is_open =
             |it: &&mut TailedFile| it.mark.inode == inode && it.open.as_ref().is_some_and(|it| it.1 == device);
         if let Some(followed) = self.followed.iter_mut().find(is_open) {
@@ -227,7 +228,9 @@ impl Files {
             // A mark at the start fits every file, so the name must fit too.
             let is_same_log = || followed.mark.offset > 0 || path.to_string_lossy().starts_with(&followed.mark.log);
             if is_same_log() && followed.mark.fits(&file).map_err(failed)? {
-                (followed.open, followed.idle_at, followed.active_at) = (Some((file, device)), None, Some(now));
+                followed.open = Some((file, device));
+                followed.idle_at = None;
+                followed.active_at = Some(now);
                 return Ok(true);
             }
         }
@@ -259,8 +262,9 @@ impl Files {
         for (index, followed) in self.followed.iter().enumerate() {
             order.insert((followed.mark.log <= self.turn, followed.mark.log.clone(), index), index);
         }
-        let (line_bytes_max, mut retired, mut records) =
-            (self.settings.integer("line.bytes.max"), Vec::new(), Vec::new());
+        let line_bytes_max = self.settings.integer("line.bytes.max");
+        let mut retired = Vec::new();
+        let mut records = Vec::new();
         for ((_, log, _), index) in order {
             let followed = &mut self.followed[index];
             let is_retiring = now.duration_since(*followed.active_at.get_or_insert(now)) >= RETIRE_AFTER;
@@ -313,12 +317,15 @@ impl TailedFile {
         // After the chunk, so that a truncation during the read is seen too.
         let mut head = mark.head(file)?;
         if length < mark.offset || hash(&head) != mark.hash {
-            (mark.offset, mark.hash, self.was_truncated) = (0, hash(&[]), true);
+            mark.offset = 0;
+            mark.hash = hash(&[]);
+            self.was_truncated = true;
             return self.lines(bytes_max, is_last);
         }
         // A writer that does not append goes on at its old offset after a truncation, which leaves a hole of zeros.
         let is_hole = head.first().is_none_or(|byte| *byte == 0);
-        let (mut lines, mut start) = (Vec::new(), chunk.iter().take_while(|byte| is_hole && **byte == 0).count());
+        let mut lines = Vec::new();
+        let mut start = chunk.iter().take_while(|byte| is_hole && **byte == 0).count();
         while start < chunk.len().min(CHUNK_BYTES) {
             let rest = &chunk[start..];
             // The line's end may follow the longest line, and has up to two bytes.
@@ -338,7 +345,8 @@ impl TailedFile {
             start += consumed;
         }
         head.extend(chunk[..start].iter().take(HEAD_BYTES as usize - head.len()));
-        (mark.offset, mark.hash) = (mark.offset + start as u64, hash(&head));
+        mark.offset += start as u64;
+        mark.hash = hash(&head);
         self.idle_at = (start == 0).then(|| version(&metadata));
         Ok(lines)
     }
@@ -358,7 +366,8 @@ fn log_of(path: &Path) -> String {
 
 /// Up to `length` bytes; fewer at the end of the file.
 fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut filled) = (vec![0; length], 0);
+    let mut bytes = vec![0; length];
+    let mut filled = 0;
     while let count @ 1.. = file.read_at(&mut bytes[filled..], offset + filled as u64)? {
         filled += count;
     }

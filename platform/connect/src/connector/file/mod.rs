@@ -79,7 +79,8 @@ impl Source for FileSource {
                 sleep_until(self.scan_at).await;
             }
             let reading = self.reading.get_or_insert_with(|| {
-                let (mut files, now) = (self.files.take().expect("an idle source has its files"), Instant::now());
+                let mut files = self.files.take().expect("an idle source has its files");
+                let now = Instant::now();
                 let scans = now >= self.scan_at;
                 if scans {
                     self.scan_at = now + self.interval;
@@ -94,7 +95,9 @@ impl Source for FileSource {
             });
             let (files, records) = reading.await.map_err(Error::fatal)?;
             let position = files.position();
-            (self.health, self.files, self.reading) = (files.health(), Some(files), None);
+            self.health = files.health();
+            self.files = Some(files);
+            self.reading = None;
             self.is_idle = records.is_empty() && position == self.position;
             if !self.is_idle {
                 self.position = position.clone();

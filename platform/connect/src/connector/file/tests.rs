@@ -18,7 +18,8 @@ struct Logs {
 
 impl Logs {
     fn new(pattern: &str) -> Self {
-        let (directory, mut access) = (TempDir::new().unwrap(), Access::default());
+        let directory = TempDir::new().unwrap();
+        let mut access = Access::default();
         access.allow(directory.path()).unwrap();
         let paths = directory.path().join(pattern).display().to_string();
         let written = [("paths", &*paths), ("topic", "logs"), ("line.bytes.max", "16")];
@@ -131,7 +132,8 @@ fn a_truncated_file_is_read_from_its_start_even_if_it_has_grown_again() {
 
 #[test]
 fn a_link_out_of_the_allowed_directory_is_refused() {
-    let (mut logs, secret) = (Logs::new("*.log"), tempfile::NamedTempFile::new().unwrap());
+    let mut logs = Logs::new("*.log");
+    let secret = tempfile::NamedTempFile::new().unwrap();
     std::os::unix::fs::symlink(secret.path(), logs.path("a.log")).unwrap();
     logs.append("b.log", "one\n");
     assert_eq!(logs.lines(), ["one"]);
@@ -171,7 +173,8 @@ proptest! {
         end in "\r?\n",
         piece in 1..40usize,
     ) {
-        let (mut logs, mut read) = (Logs::new("*.log"), Vec::new());
+let mut logs = Logs::new("*.log");
+let mut read = Vec::new();
         for bytes in (lines.join(&end) + &end).as_bytes().chunks(piece) {
             logs.append("a.log", bytes);
             read.extend(logs.lines());

@@ -123,13 +123,15 @@ impl Sink for S3Sink {
 
         let (year, month, day) = calendar::date(day_of(first));
         // Not the topic after transforms: two topics that are routed to one name have the same offsets.
-        let (Partition { topic, index, .. }, offset) = (partition, first.offset);
+        let Partition { topic, index, .. } = partition;
+        let offset = first.offset;
         let (directory, name) = match self.is_dated {
             true => (format!("date={year:04}-{month:02}-{day:02}"), format!("{index}-{offset:020}")),
             false => (format!("partition={index}"), format!("{topic}+{index}+{offset:010}")),
         };
         let path = self.path(&[topic, &directory, &format!("{name}.{extension}")]);
-        let (written, timestamp) = (Written::through(&records[count - 1]), first.timestamp.unwrap_or_default());
+        let written = Written::through(&records[count - 1]);
+        let timestamp = first.timestamp.unwrap_or_default();
         let metadata = [(NEXT_OFFSET, written.next_offset), (FIRST_TIMESTAMP, timestamp)];
         let attributes = metadata.map(|(name, number)| (Attribute::Metadata(name.into()), number.to_string()));
         let options =
@@ -161,7 +163,8 @@ impl Sink for S3Sink {
             if !["NoSuchKey", "AccessDenied"].iter().any(|code| error.to_string().contains(code)) {
                 return Err(failure(error));
             }
-            (has_kept, *receipt) = (false, String::new());
+            has_kept = false;
+            *receipt = String::new();
         }
         self.objects.remove(partition).into_iter().for_each(|path| *receipt = path.to_string());
         Ok(has_kept)
@@ -205,8 +208,8 @@ impl S3Sink {
     }
 
     async fn json_lines(&self, partition: i32, records: &[Record]) -> Vec<u8> {
-        let (mut gzip, mut lines) =
-            (self.is_compressed.then(|| GzEncoder::new(Vec::new(), Compression::new(3))), Vec::new());
+        let mut gzip = self.is_compressed.then(|| GzEncoder::new(Vec::new(), Compression::new(3)));
+        let mut lines = Vec::new();
         for chunk in records.chunks(256) {
             for Record { offset, timestamp, key, value, .. } in chunk {
                 let line =

@@ -26,7 +26,8 @@ const COLUMN_BYTES: usize = 2048;
 
 /// Encodes the first records that share their schemas, and returns how many. The error rejects the first record.
 pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usize), String> {
-    let (mut key, mut value) = (None, None);
+    let mut key = None;
+    let mut value = None;
     let count = records.iter().take_while(|record| shares(&mut key, &record.key) && shares(&mut value, &record.value));
     let mut records = &records[..count.count()];
     // A key without a schema is text, and so is a column that has only nulls.
@@ -115,7 +116,8 @@ fn write(fields: Vec<TypePtr>, mut columns: [Column<'_>; 5]) -> Result<Vec<u8>> 
     columns.iter_mut().for_each(|column| column.for_leaves(&mut |leaf| leaves.push(std::mem::take(leaf))));
     for leaf in leaves {
         let mut column = group.next_column()?.expect("the schema has a column for each leaf");
-        let (defined, repeated) = (Some(&leaf.definitions[..]), Some(&leaf.repetitions[..]));
+        let defined = Some(&leaf.definitions[..]);
+        let repeated = Some(&leaf.repetitions[..]);
         match column.untyped() {
             ColumnWriter::BoolColumnWriter(writer) => {
                 writer.write_batch(&leaf.numbers(|bits| bits != 0), defined, repeated)

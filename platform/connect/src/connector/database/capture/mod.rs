@@ -150,7 +150,8 @@ impl<L: Log> Source for Capture<L> {
     type Position = Stored<L::Position>;
 
     async fn check(settings: &Settings) -> Result<()> {
-        let (options, mut log) = (Options::new(settings)?, L::connect(settings).await?);
+        let options = Options::new(settings)?;
+        let mut log = L::connect(settings).await?;
         Patterns::of(settings, "snapshot.request.tables")?;
         let mut tables = Tables::new(options, log.source_fields(), BTreeMap::new());
         tables.skips_snapshots = settings.text("snapshot.mode") == "no_data";
@@ -169,7 +170,8 @@ impl<L: Log> Source for Capture<L> {
     }
 
     async fn open(settings: &Settings, stored: Option<Self::Position>) -> Result<Self> {
-        let (options, mut log) = (Options::new(settings)?, L::connect(settings).await?);
+        let options = Options::new(settings)?;
+        let mut log = L::connect(settings).await?;
         let states = stored.as_ref().map(|stored| stored.tables.clone()).unwrap_or_default();
         let mut tables = Tables::new(options, log.source_fields(), states);
         tables.left.extend(stored.iter().flat_map(|stored| stored.left.clone()));
@@ -206,7 +208,8 @@ impl<L: Log> Source for Capture<L> {
             }
         }
         let position = stored.as_ref().map(|stored| stored.log.clone()).filter(|_| !is_lost);
-        let ((sender, reads), (health_sender, health)) = (mpsc::channel(1), watch::channel(Health::default()));
+        let (sender, reads) = mpsc::channel(1);
+        let (health_sender, health) = watch::channel(Health::default());
         let (confirmed, to_confirm) = watch::channel(position.clone());
         let request = request.or_else(|| stored.as_ref()?.request.clone());
         let mut output = Output { reads: sender, health: health_sender, request, cleared, stored };
@@ -242,8 +245,8 @@ impl<L: Log> Source for Capture<L> {
     }
 
     fn table_topics(position: &Self::Position) -> Vec<String> {
-        let (names, prefix) =
-            (position.tables.keys().filter_map(|text| text.split_once('.')), position.prefix.as_deref());
+        let names = position.tables.keys().filter_map(|text| text.split_once('.'));
+        let prefix = position.prefix.as_deref();
         names.filter_map(|(schema, table)| Some(TableName::new(schema, table).topic(prefix?))).collect()
     }
 
@@ -271,7 +274,8 @@ async fn run<L: Log>(
         output.flush(log.position(), tables).await;
     }
     let mut snapshots = Snapshots::<L>::new();
-    let (mut survey_at, mut report_at) = (Instant::now() + SURVEY_INTERVAL, Instant::now() + REPORT_INTERVAL);
+    let mut survey_at = Instant::now() + SURVEY_INTERVAL;
+    let mut report_at = Instant::now() + REPORT_INTERVAL;
     loop {
         let mut wait = if tables.records.is_empty() { REPORT_INTERVAL } else { Duration::ZERO };
         if log.is_between_transactions() {
@@ -318,7 +322,8 @@ impl<P: Clone + PartialEq> Output<P> {
         if tables.records.is_empty() && self.stored.as_ref() == Some(&stored) {
             return;
         }
-        (tables.bytes, self.stored) = (0, Some(stored.clone()));
+        tables.bytes = 0;
+        self.stored = Some(stored.clone());
         let sent = self.reads.send((std::mem::take(&mut tables.records), stored)).await;
         assert!(sent.is_ok(), "the receiver of changes outlives the capture that sends them");
     }

@@ -110,8 +110,8 @@ impl<L: Log> Snapshots<L> {
             let is_due = |name: &str| self.failed.get(name).is_none_or(|(_, at)| *at <= Instant::now());
             let mut pending = tables.states.iter().filter(|(name, state)| state.stopped.is_none() && is_due(name));
             self.current = pending.find_map(|(name, state)| {
-                let (cursor, stage) =
-                    (Cursor::new(state.snapshot.as_ref()?.after.clone()), Stage::Writers(None, Instant::now()));
+                let cursor = Cursor::new(state.snapshot.as_ref()?.after.clone());
+                let stage = Stage::Writers(None, Instant::now());
                 Some(Current { name: name.clone(), cursor, table: None, stage })
             });
             self.look_at = Instant::now() + POLL_INTERVAL;
@@ -142,7 +142,10 @@ impl<L: Log> Current<L> {
                 open.retain(|writer| writers.as_ref().is_none_or(|earlier| earlier.contains(writer)));
                 match open.is_empty() {
                     true => self.stage = Stage::Beginning(log.end().await?),
-                    false => (*writers, *at) = (Some(open), Instant::now() + POLL_INTERVAL),
+                    false => {
+                        *writers = Some(open);
+                        *at = Instant::now() + POLL_INTERVAL;
+                    }
                 }
             }
             Stage::Beginning(mark) | Stage::Holding(mark) if !log.has_reached(mark) => {}
@@ -181,11 +184,13 @@ impl<L: Log> Current<L> {
                 self.stage = Stage::Holding(log.end().await?);
             }
             Stage::Holding(_) => {
-                let ((_, table), origin) = (self.table.as_ref().expect("a chunk has a table"), Origin::of_snapshot());
+                let (_, table) = self.table.as_ref().expect("a chunk has a table");
+                let origin = Origin::of_snapshot();
                 let mut rows = Vec::from_iter(std::mem::take(&mut tables.chunk).into_values());
                 rows.sort_unstable_by_key(|(number, _)| *number);
                 let snapshot = self.snapshot(tables);
-                (snapshot.after, snapshot.rows) = (self.cursor.after.clone(), snapshot.rows + rows.len() as u64);
+                snapshot.after = self.cursor.after.clone();
+                snapshot.rows += rows.len() as u64;
                 rows.into_iter().for_each(|(_, row)| tables.send(table, row, &origin));
                 self.stage = Stage::Reading;
                 if self.cursor.is_done {
@@ -205,8 +210,10 @@ impl<L: Log> Current<L> {
         tables: &mut Tables,
         output: &mut Output<L::Position>,
     ) -> Result<()> {
-        let ((_, table), origin) = (self.table.as_ref().expect("the table was just made"), Origin::of_snapshot());
-        let (name, position) = (tables.names[&self.name].clone(), log.position());
+        let (_, table) = self.table.as_ref().expect("the table was just made");
+        let origin = Origin::of_snapshot();
+        let name = tables.names[&self.name].clone();
+        let position = log.position();
         let read = async {
             let seen = if table.has_key() { None } else { Some(log.begin_view(&name).await?) };
             if std::mem::replace(&mut self.snapshot(tables).repeats, true)
@@ -243,7 +250,10 @@ impl<L: Log> Current<L> {
 
     fn finish(&self, tables: &mut Tables, seen: Option<String>) {
         tracing::info!(table = self.name, rows = self.snapshot(tables).rows, "read the snapshot of a table");
-        tables.state(&self.name).into_iter().for_each(|state| (state.snapshot, state.seen) = (None, seen.clone()));
+        if let Some(state) = tables.state(&self.name) {
+            state.snapshot = None;
+            state.seen = seen;
+        }
         tables.forget_sent(&self.name);
     }
 }

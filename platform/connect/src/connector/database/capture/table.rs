@@ -79,9 +79,12 @@ impl Table {
         name: &TableName,
         (all, key_columns): (&[Field], &[usize]),
     ) -> Result<Self, String> {
-        let (mut columns, mut fields, mut key) = (Vec::new(), Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut fields = Vec::new();
+        let mut key = Vec::new();
         for (index, field) in all.iter().enumerate() {
-            let (exposure, converted) = (options.exposure(name, &field.name), converted(&field.schema, options));
+            let exposure = options.exposure(name, &field.name);
+            let converted = converted(&field.schema, options);
             if key_columns.contains(&index) && exposure != Exposure::Plain {
                 return Err(format!("has the column {} in its key, which cannot be masked or left out", field.name));
             }
@@ -104,10 +107,8 @@ impl Table {
         constants.extend(source.database.as_ref().map(|_| ("schema", &*name.schema)));
         constants.extend([("name", &*options.prefix), ("table", &name.table)]);
         // What is optional for Debezium is so here, or a registry would refuse this schema after a takeover.
-        let (optional, source_name) = (
-            |name, kind| Field::new(name, Schema::optional(kind)),
-            format!("io.debezium.connector.{}.Source", source.connector),
-        );
+        let optional = |name, kind| Field::new(name, Schema::optional(kind));
+        let source_name = format!("io.debezium.connector.{}.Source", source.connector);
         let source = (constants
             .iter()
             .map(|(name, _)| if *name == "table" { optional(*name, Type::String) } else { text(name) }))

@@ -119,11 +119,13 @@ impl Tables {
         // A name with more dots is split as `tables` does it.
         let name = |text: &str| text.split_once('.').map(|(schema, table)| TableName::new(schema, table));
         let is_left = |text: &&String| !name(text).is_some_and(|name| options.selects(&name, false));
-        let (left, unlogged) = (BTreeSet::from_iter(states.keys().filter(is_left).cloned()), BTreeSet::new());
+        let left = BTreeSet::from_iter(states.keys().filter(is_left).cloned());
+        let unlogged = BTreeSet::new();
         states.retain(|text, _| !left.contains(text));
         let names = states.keys().filter_map(|text| Some((text.clone(), name(text)?))).collect();
-        let (findings, restarted, chunk, sent, records, behind_since) = Default::default();
-        let (skips_snapshots, bytes, last_truncation) = (false, 0, 0);
+        let skips_snapshots = false;
+        let bytes = 0;
+        let last_truncation = 0;
         Self {
             options,
             source,
@@ -132,14 +134,14 @@ impl Tables {
             left,
             unlogged,
             skips_snapshots,
-            findings,
-            restarted,
-            chunk,
-            sent,
-            records,
+            findings: Health::default(),
+            restarted: BTreeSet::new(),
+            chunk: BTreeMap::new(),
+            sent: BTreeMap::new(),
+            records: Vec::new(),
             bytes,
             last_truncation,
-            behind_since,
+            behind_since: None,
         }
     }
 

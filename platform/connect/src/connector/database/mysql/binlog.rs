@@ -41,9 +41,12 @@ impl Columns {
         use ColumnType::*;
         let lacking = || "was logged without its metadata: run `SET PERSIST binlog_row_metadata = FULL`".to_owned();
         let extractor = OptionalMetaExtractor::new(event.iter_optional_meta()).map_err(|_| lacking())?;
-        let (mut names, mut signs) = (extractor.iter_column_name(), extractor.iter_signedness());
-        let (mut collations, mut name_collations) = (extractor.iter_charset(), extractor.iter_enum_and_set_charset());
-        let (mut enums, mut sets) = (Vec::<Vec<Vec<u8>>>::new(), Vec::<Vec<Vec<u8>>>::new());
+        let mut names = extractor.iter_column_name();
+        let mut signs = extractor.iter_signedness();
+        let mut collations = extractor.iter_charset();
+        let mut name_collations = extractor.iter_enum_and_set_charset();
+        let mut enums = Vec::<Vec<Vec<u8>>>::new();
+        let mut sets = Vec::<Vec<Vec<u8>>>::new();
         for field in event.iter_optional_meta().flatten() {
             match field {
                 OptionalMetadataField::EnumStrValue(all) => {
@@ -59,7 +62,8 @@ impl Columns {
                 _ => {}
             }
         }
-        let (mut enums, mut sets) = (enums.into_iter(), sets.into_iter());
+        let mut enums = enums.into_iter();
+        let mut sets = sets.into_iter();
 
         let mut columns = Vec::new();
         for index in 0..event.columns_count() as usize {

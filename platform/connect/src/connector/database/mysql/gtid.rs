@@ -17,7 +17,8 @@ impl GtidSet {
         let from = ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);
         let to = ranges.partition_point(|&(start, _)| start <= last.saturating_add(1));
         for (start, end) in ranges.drain(from..to) {
-            (first, last) = (first.min(start), last.max(end));
+            first = first.min(start);
+            last = last.max(end);
         }
         ranges.insert(from, (first, last));
     }
@@ -103,16 +104,17 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn holds_what_was_added_in_the_fewest_ranges(added in vec((1..40_u64, 0..4_u64), 1..20)) {
-            let (mut set, mut numbers) = (GtidSet::default(), BTreeSet::new());
-            for (first, more) in added {
-                set.add("a", first, first + more);
-                numbers.extend(first..=first + more);
+            #[test]
+            fn holds_what_was_added_in_the_fewest_ranges(added in vec((1..40_u64, 0..4_u64), 1..20)) {
+    let mut set = GtidSet::default();
+    let mut numbers = BTreeSet::new();
+                for (first, more) in added {
+                    set.add("a", first, first + more);
+                    numbers.extend(first..=first + more);
+                }
+                let ranges = &set.0["a"];
+                prop_assert!(ranges.iter().flat_map(|&(first, last)| first..=last).eq(numbers));
+                prop_assert!(ranges.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
             }
-            let ranges = &set.0["a"];
-            prop_assert!(ranges.iter().flat_map(|&(first, last)| first..=last).eq(numbers));
-            prop_assert!(ranges.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
         }
-    }
 }

@@ -109,7 +109,8 @@ impl Database for MySqlDatabase {
                 }
                 Kind::Text(_) | Kind::Enum(_) | Kind::Set(_) => (ColumnKind::Other, Limit::None),
             };
-            let (name, folds) = (quoted(&column.name, '`'), matches!(Kind::described(&column), Kind::Text(_)));
+            let name = quoted(&column.name, '`');
+            let folds = matches!(Kind::described(&column), Kind::Text(_));
             let mut equals = vec![match &*column.data_type {
                 cast @ ("float" | "json") => [format!("{name} = CAST("), format!(" AS {cast})")],
                 _ => [format!("{name} = "), String::new()],

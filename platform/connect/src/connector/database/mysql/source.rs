@@ -175,7 +175,6 @@ impl Log for MySqlLog {
         query::<Row>(connection, "SHOW REPLICAS").await?;
         let charsets = query(connection, "SELECT id, character_set_name FROM information_schema.collations").await?;
         let first_gtids = settings.optional("start.gtids").map(|text| GtidSet::try_from(text.to_owned())).transpose();
-        let (events, layouts, transaction, position) = Default::default();
         Ok(Self {
             server: Server::new(settings)?,
             server_id: server_id(settings),
@@ -189,10 +188,10 @@ impl Log for MySqlLog {
             is_repeating: false,
             purged: GtidSet::default(),
             rows,
-            events,
-            layouts,
-            transaction,
-            position,
+            events: None,
+            layouts: BTreeMap::new(),
+            transaction: None,
+            position: Position::default(),
         })
     }
 
@@ -339,7 +338,8 @@ impl Log for MySqlLog {
     /// A view has no GTIDs, so another connection keeps the table's writers out while they are read.
     async fn begin_view(&mut self, name: &TableName) -> Result<String> {
         let mut locker = connect(&self.server).await?;
-        let (id, lock) = (locker.id(), format!("LOCK TABLES {} READ", name.quoted('`')));
+        let id = locker.id();
+        let lock = format!("LOCK TABLES {} READ", name.quoted('`'));
         let Ok(locked) = timeout(LOCK_WAIT, query::<Row>(&mut locker, &lock)).await else {
             self.run(&format!("KILL {id}")).await?;
             return Err(Error::fatal(
@@ -480,7 +480,8 @@ impl MySqlLog {
             _ if begins("SAVEPOINT") || begins("ROLLBACK") || begins("XA ") => return,
             _ => {}
         }
-        let (statement, is_alone) = (Statement::new(sql, schema), transaction.kind == TransactionKind::Statement);
+        let statement = Statement::new(sql, schema);
+        let is_alone = transaction.kind == TransactionKind::Statement;
         let effects =
             tables.captured().filter_map(|name| Some((name.to_string(), statement.effect(name, self.folds_case)?)));
         for (name, effect) in Vec::from_iter(effects.filter(|_| !transaction.is_repeated)) {
@@ -513,7 +514,8 @@ impl MySqlLog {
     fn change(&mut self, tables: &mut Tables, event: &RowsEventData<'_>) {
         let Some(transaction) = &mut self.transaction else { return };
         let Some(name) = transaction.tables.get(&event.table_id()) else { return };
-        let (before, after) = (event.columns_before_image(), event.columns_after_image());
+        let before = event.columns_before_image();
+        let after = event.columns_after_image();
         let unreadable = if transaction.kind == TransactionKind::Xa {
             Some("an XA transaction, which is logged before its outcome is known")
         } else if matches!(event, RowsEventData::PartialUpdateRowsEvent(_)) {
@@ -527,7 +529,8 @@ impl MySqlLog {
             return tables.stop(name, format!("was changed by {writer}"));
         }
 
-        let (layout, mut input) = (&self.layouts[name], ParseBuf(event.rows_data()));
+        let layout = &self.layouts[name];
+        let mut input = ParseBuf(event.rows_data());
         while !input.is_empty() {
             let mut row = || layout.columns.row(&mut input);
             let change = match (before, after) {

@@ -25,7 +25,8 @@ pub(super) struct Statement<'a> {
 
 impl<'a> Statement<'a> {
     pub(super) fn new(mut sql: &str, default_schema: &'a str) -> Self {
-        let (mut words, mut is_qualified) = (Vec::<(Option<String>, String)>::new(), false);
+        let mut words = Vec::<(Option<String>, String)>::new();
+        let mut is_qualified = false;
         let is_letter = |c: char| c.is_alphanumeric() || "_$".contains(c) || !c.is_ascii();
         while let Some(first) = sql.chars().next() {
             let after = |end: &str| sql[1..].split_once(end).map_or("", |(_, rest)| rest);
@@ -37,7 +38,8 @@ impl<'a> Statement<'a> {
                 '#' => after("\n"),
                 '-' if sql.starts_with("-- ") => after("\n"),
                 '`' | '"' | '\'' => {
-                    let (mut text, mut letters) = (String::new(), sql[1..].chars());
+                    let mut text = String::new();
+                    let mut letters = sql[1..].chars();
                     while let Some(letter) =
                         letters.next().filter(|it| *it != first || letters.as_str().starts_with(first))
                     {

@@ -137,7 +137,9 @@ async fn hidden_sets(connection: &mut Conn, known: Option<i64>) -> Result<Option
         Ok::<_, Error>(granted::<Option<i64>>(connection, sql).await?.and_then(|mut rows| rows.pop()?))
     };
     let Some(mut ended_before) = number(connection, &ended).await? else { return Ok(None) };
-    let (mut least, mut highest_lower_bound, mut most) = (i64::MIN, i64::MIN, i64::MAX);
+    let mut least = i64::MIN;
+    let mut highest_lower_bound = i64::MIN;
+    let mut most = i64::MAX;
     for _ in 0..READINGS_MAX {
         let status = query::<(String, i64)>(connection, "SHOW GLOBAL STATUS LIKE 'Com_set_option'").await?;
         let [(_, started)] = status[..] else { return Ok(None) };

@@ -67,10 +67,13 @@ impl Connection {
         let (mut published, may_add) = self.publication(publication, &selected, prepares).await?;
         let sql = "SELECT FROM pg_publication WHERE pubname = $1 AND NOT pubviaroot";
         let lacks_roots = !self.query(sql, &[&publication]).await?.is_empty();
-        let (mut found, mut captured, quoted) = (Vec::new(), Vec::new(), quoted(publication, '"'));
+        let mut found = Vec::new();
+        let mut captured = Vec::new();
+        let quoted = quoted(publication, '"');
         for (oid, name, _) in selected {
             let Some(row) = facts.iter().find(|row| row.get::<_, u32>("oid") == oid) else { continue };
-            let (text, is_published) = (name.to_string(), published.contains(&name));
+            let text = name.to_string();
+            let is_published = published.contains(&name);
             if tables
                 .state(&text)
                 .and_then(|state| state.catalog.first())
@@ -206,8 +209,9 @@ pub(super) fn knows(tables: &mut Tables, name: &str, columns: &[u32]) -> bool {
 fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publication: Vec<u32>) {
     const KEY: u32 = 1;
     const INTEGER: u32 = 2;
-    let (names, flags, filled): (Vec<Option<&str>>, Vec<u32>, Vec<bool>) =
-        (row.get("names"), row.get("flags"), row.get("filled"));
+    let names: Vec<Option<&str>> = row.get("names");
+    let flags: Vec<u32> = row.get("flags");
+    let filled: Vec<bool> = row.get("filled");
     // Each has the hash of its name above its two flags. A dropped column is 0.
     let columns = Vec::from_iter(
         names.iter().zip(flags).map(|(name, flags)| name.map_or(0, |name| name_hash(name) << 2 | flags)),
@@ -228,7 +232,8 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
     let Some(state) = tables.state(name) else { return };
     let old = std::mem::replace(&mut state.catalog, new.to_vec());
     let [_, columns, versions, labels, files, attached, publication, links, toast, schema] = &new;
-    let (streamed, leaves): (_, Vec<u32>) = (std::mem::take(&mut state.partitions), row.get("leaves"));
+    let streamed: _ = std::mem::take(&mut state.partitions);
+    let leaves: Vec<u32> = row.get("leaves");
     let [
         _,
         old_columns,
@@ -249,7 +254,9 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
     state.former.extend((0..columns.len()).filter(is_gone).map(|at| old_columns.get(at).map_or(0, |old| old >> 2)));
     let has_lost_label = old_labels.iter().any(|label| !labels.contains(label));
 
-    let (mut has_other_values, mut has_other_keys, mut has_wider_key) = (has_lost_label, false, false);
+    let mut has_other_values = has_lost_label;
+    let mut has_other_keys = false;
+    let mut has_wider_key = false;
     for (at, &column) in columns.iter().enumerate().filter(|(_, column)| **column != 0) {
         // It may have taken the name and the type of the earlier key.
         has_other_keys |= column & KEY > old_columns.get(at).map_or(0, |old| old & KEY);
@@ -268,7 +275,8 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
         }
     }
     // A table that a publication names cannot become unlogged. `VACUUM FULL` and `TRUNCATE` keep a TOAST table.
-    let (is_named, is_partitioned) = (publication[1] != 0, row.get::<_, bool>("is_partitioned"));
+    let is_named = publication[1] != 0;
+    let is_partitioned = row.get::<_, bool>("is_partitioned");
     if is_rewritten
         && (toast != old_toast || *toast == [0])
         && !(is_named || is_partitioned || has_other_keys || has_other_values || has_wider_key)

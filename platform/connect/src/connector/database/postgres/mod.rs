@@ -87,7 +87,8 @@ async fn socket(server: &Server) -> Result<Box<dyn Socket>> {
     if !SCHEMES.contains(&server.scheme.as_str()) {
         return Err(Error::setting("url", "it must begin with postgres://"));
     }
-    let (host, port) = (server.host.as_str(), server.port.unwrap_or(5432));
+    let host = server.host.as_str();
+    let port = server.port.unwrap_or(5432);
     let unreachable = |error| Error::retriable(format!("cannot reach PostgreSQL at {host}:{port}: {error}"));
     let mut socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
     socket.set_nodelay(true).map_err(unreachable)?;
@@ -105,7 +106,8 @@ async fn socket(server: &Server) -> Result<Box<dyn Socket>> {
         roots.add_parsable_certificates(authorities.iter().cloned());
         roots
     });
-    let (verifies_name, algorithms) = (tls.verifies_name, crate::tls_provider().signature_verification_algorithms);
+    let verifies_name = tls.verifies_name;
+    let algorithms = crate::tls_provider().signature_verification_algorithms;
     let config = ClientConfig::builder_with_provider(crate::tls_provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")

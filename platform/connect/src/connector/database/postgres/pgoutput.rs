@@ -70,7 +70,8 @@ pub(super) enum Cell<'a> {
 /// Parses the payload of one CopyData message. `None` means that it is malformed.
 pub(super) fn parse(mut input: &[u8]) -> Option<Message<'_>> {
     let input = &mut input;
-    let (kind, lsn) = (input.try_get_u8().ok()?, input.try_get_u64().ok()?);
+    let kind = input.try_get_u8().ok()?;
+    let lsn = input.try_get_u64().ok()?;
     if kind == b'k' {
         return Some(Message::Keepalive { end: lsn });
     }
@@ -84,18 +85,23 @@ pub(super) fn parse(mut input: &[u8]) -> Option<Message<'_>> {
         },
         b'C' => Message::Commit { end: input.get(9..)?.try_get_u64().ok()? },
         b'R' => {
-            let (oid, schema, table) =
-                (input.try_get_u32().ok()?, string(input)?.to_owned(), string(input)?.to_owned());
+            let oid = input.try_get_u32().ok()?;
+            let schema = string(input)?.to_owned();
+            let table = string(input)?.to_owned();
             let identity = input.try_get_u8().ok()?;
             let columns = (0..input.try_get_u16().ok()?).map(|_| {
-                let (is_key, name) = (input.try_get_u8().ok()? & 1 == 1, string(input)?.to_owned());
-                let (type_oid, type_modifier) = (input.try_get_u32().ok()?, input.try_get_i32().ok()?);
+                let is_key = input.try_get_u8().ok()? & 1 == 1;
+                let name = string(input)?.to_owned();
+                let type_oid = input.try_get_u32().ok()?;
+                let type_modifier = input.try_get_i32().ok()?;
                 Some(Column { name, is_key, type_oid, type_modifier })
             });
             Message::Relation(Relation { oid, schema, table, identity, columns: columns.collect::<Option<_>>()? })
         }
         operation @ (b'I' | b'U' | b'D') => {
-            let (relation, mut before, mut after) = (input.try_get_u32().ok()?, None, None);
+            let relation = input.try_get_u32().ok()?;
+            let mut before = None;
+            let mut after = None;
             while let Ok(kind) = input.try_get_u8() {
                 *(if kind == b'N' { &mut after } else { &mut before }) = Some(tuple(input)?);
             }

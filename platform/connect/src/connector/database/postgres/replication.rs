@@ -44,8 +44,8 @@ pub(super) struct Replication {
 impl Replication {
     pub(super) async fn open(server: &Server) -> Result<Self> {
         within(CONNECT_TIMEOUT, "a replication connection to PostgreSQL", async {
-            let ((reader, writer), (reporter, confirmed, input)) =
-                (tokio::io::split(socket(server).await?), Default::default());
+            let (reader, writer) = tokio::io::split(socket(server).await?);
+            let (reporter, confirmed, input) = Default::default();
             let mut connection = Self { reader, writer: Some(writer), reporter, confirmed, input };
             connection.log_in(server).await?;
             connection.command(&format!("{SESSION}; SET idle_in_transaction_session_timeout = 0")).await?;
@@ -63,11 +63,12 @@ impl Replication {
     /// Runs `START_REPLICATION`. [`Self::next`] then has the stream.
     pub(super) async fn start(&mut self, command: &str) -> Result<()> {
         self.command(command).await?;
-        let (mut writer, mut confirmed) =
-            (self.writer.take().expect("a stream begins once"), self.confirmed.subscribe());
+        let mut writer = self.writer.take().expect("a stream begins once");
+        let mut confirmed = self.confirmed.subscribe();
         self.reporter.spawn(async move {
             loop {
-                let (mut update, mut message) = (vec![b'r'], BytesMut::new());
+                let mut update = vec![b'r'];
+                let mut message = BytesMut::new();
                 // Written, flushed and applied; then our clock, which only feeds statistics; and the wish for a keepalive.
                 [[*confirmed.borrow_and_update(); 3].as_slice(), &[0]]
                     .concat()

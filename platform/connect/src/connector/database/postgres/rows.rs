@@ -55,9 +55,15 @@ impl PostgresRows {
             }
             let sql = "SELECT typtype::text, typbasetype, typtypmod, typcategory = 'A' AND typdelim = ',', typelem FROM pg_type WHERE oid = $1";
             match self.sql.query(sql, &[&oid]).await?.pop() {
-                Some(row) if row.get::<_, &str>(0) == "d" => (oid, modifier) = (row.get(1), row.get(2)),
+                Some(row) if row.get::<_, &str>(0) == "d" => {
+                    oid = row.get(1);
+                    modifier = row.get(2);
+                }
                 Some(row) if row.get::<_, &str>(0) == "e" => break Kind::ENUM,
-                Some(row) if row.get(3) && self.forms.has_arrays && !is_array => (oid, is_array) = (row.get(4), true),
+                Some(row) if row.get(3) && self.forms.has_arrays && !is_array => {
+                    oid = row.get(4);
+                    is_array = true;
+                }
                 _ => break Kind::Text(None),
             }
         };
@@ -108,7 +114,8 @@ impl Rows for PostgresRows {
                      AND (attnames IS NULL OR attname = ANY (attnames)) ORDER BY attnum";
         let rows = self.sql.query(sql, &[&self.publication, &name.quoted('"')]).await?;
         let first = rows.first().ok_or_else(|| Error::fatal(format!("there is no table {name}")))?;
-        let (mut fields, mut kinds) = (Vec::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut kinds = Vec::new();
         for row in &rows {
             let kind = self.kind(row.get(1), row.get(2)).await?;
             fields.push(Field::new(row.get::<_, &str>(0), kind.schema()));

@@ -141,8 +141,9 @@ impl Database for PostgresDatabase {
         let column = |row: &tokio_postgres::Row| {
             let (kind, limit) = kind_of(row.get(1), row.get(2));
             let kind = if row.get(3) { ColumnKind::Array(kind.into()) } else { kind };
-            let (name, is_key, folds) =
-                (quoted(row.get(0), '"'), row.get::<_, bool>("is_key"), row.get::<_, bool>("folds"));
+            let name = quoted(row.get(0), '"');
+            let is_key = row.get::<_, bool>("is_key");
+            let folds = row.get::<_, bool>("folds");
             // Some types have no `=`, and some a loose one.
             let as_text =
                 [format!("{name}::text COLLATE \"C\" = CAST("), format!(" AS {})::text", row.get::<_, &str>(5))];
@@ -186,8 +187,8 @@ impl Database for PostgresDatabase {
     }
 
     async fn query(&mut self, sql: &str, parameters: Vec<Parameter>) -> Result<Vec<Vec<String>>, Failure> {
-        let (statement, parameters) =
-            (self.prepare(sql).await?, Vec::from_iter(parameters.iter().map(|it| it as &(dyn ToSql + Sync))));
+        let statement = self.prepare(sql).await?;
+        let parameters = Vec::from_iter(parameters.iter().map(|it| it as &(dyn ToSql + Sync)));
         let rows = self.connection.client.query(&statement, &parameters).await?;
         Ok(rows.iter().map(|row| (0..row.len()).map(|at| row.try_get(at)).collect()).collect::<Result<_, _>>()?)
     }

@@ -119,7 +119,8 @@ impl Log for PostgresLog {
     type Mark = u64;
 
     async fn connect(settings: &Settings) -> Result<Self> {
-        let (server, slot) = (Server::new(settings)?, slot_name(settings)?);
+        let server = Server::new(settings)?;
+        let slot = slot_name(settings)?;
         let rows = PostgresRows::open(&server, settings, publication_name(settings)?).await?;
         let sql = "SELECT current_setting('server_version_num')::int, current_setting('wal_level'), pg_is_in_recovery(),
                           (SELECT coalesce(nullif(setting::int, 0), 60000) FROM pg_settings WHERE name = 'wal_sender_timeout')";
@@ -131,7 +132,6 @@ impl Log for PostgresLog {
             let advice = "run `ALTER SYSTEM SET wal_level = logical` and restart PostgreSQL";
             return Err(Error::setting("url", format!("the server's wal_level is {level}: {advice}")));
         }
-        let (position, repeating, transaction, unseen, relations) = Default::default();
         Ok(Self {
             has_failover: settings.boolean("slot.failover")
                 && about.get::<_, i32>(0) >= 170_000
@@ -145,11 +145,11 @@ impl Log for PostgresLog {
             asked: Instant::now(),
             rows,
             slot,
-            position,
-            repeating,
-            transaction,
-            unseen,
-            relations,
+            position: Position::default(),
+            repeating: None,
+            transaction: None,
+            unseen: Vec::new(),
+            relations: BTreeMap::new(),
         })
     }
 
@@ -227,13 +227,15 @@ impl Log for PostgresLog {
                 self.transaction = None;
                 self.check_repetition(end, None)?;
                 if end > self.position.lsn {
-                    (self.position.lsn, self.position.row) = (end, 0);
+                    self.position.lsn = end;
+                    self.position.row = 0;
                 }
             }
             Message::Begin { commit_lsn, time, xid } => {
                 let transaction = Transaction { commit_lsn, time, xid };
                 self.check_repetition(commit_lsn, Some(transaction))?;
-                (self.transaction, self.position.last) = (Some((transaction, 0)), Some(transaction));
+                self.transaction = Some((transaction, 0));
+                self.position.last = Some(transaction);
                 self.unseen.push(xid);
             }
             Message::Relation(relation) => {
@@ -266,7 +268,8 @@ impl Log for PostgresLog {
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
                         if let Some(state) = tables.state(name) {
-                            (state.truncated_by, state.key_sum) = (Some(xid), Some((0, None)));
+                            state.truncated_by = Some(xid);
+                            state.key_sum = Some((0, None));
                         }
                         tables.truncated(name, &origin, |view| sees(view, xid));
                     }
@@ -343,7 +346,8 @@ impl Log for PostgresLog {
     }
 
     fn resource(settings: &Settings) -> Option<String> {
-        let (Server { host, port, .. }, slot) = (Server::new(settings).ok()?, slot_name(settings).ok()?);
+        let Server { host, port, .. } = Server::new(settings).ok()?;
+        let slot = slot_name(settings).ok()?;
         Some(format!("the replication slot {slot} of {host}:{}", port.unwrap_or(5432)))
     }
 
@@ -479,7 +483,8 @@ impl PostgresLog {
         let (Transaction { commit_lsn, time, xid }, rows) = self.transaction.as_mut()?;
         *rows += 1;
         Some(((*commit_lsn, *rows) > (self.position.lsn, self.position.row)).then(|| {
-            (self.position.lsn, self.position.row) = (*commit_lsn, *rows);
+            self.position.lsn = *commit_lsn;
+            self.position.row = *rows;
             (Origin { time: *time, coordinates: [i64::from(*xid).into(), lsn.cast_signed().into()] }, *xid)
         }))
     }
@@ -498,7 +503,10 @@ impl PostgresLog {
                 Some((sum @ ..=KEY_SUM_MAX, view @ None)) => self
                     .sum_keys(name, xid)
                     .await?
-                    .map(|found| (*sum, *view) = (sum.saturating_sub(found.0), Some(found.1)))
+                    .map(|found| {
+                        *sum = sum.saturating_sub(found.0);
+                        *view = Some(found.1);
+                    })
                     .is_none(),
                 _ => true,
             },
@@ -652,7 +660,8 @@ impl PostgresLog {
 
     /// `None` if the table has stopped.
     async fn layout(&mut self, tables: &mut Tables, relation: &Relation, name: &str) -> Result<Option<Layout>> {
-        let (mut fields, mut kinds) = (Vec::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut kinds = Vec::new();
         for column in &relation.columns {
             let kind = self.rows.kind(column.type_oid, column.type_modifier).await?;
             fields.push(Field::new(&*column.name, kind.schema()));

@@ -45,7 +45,8 @@ impl Kind {
 
     /// `None` for a type that a user or an extension has defined.
     pub(super) fn built_in(oid: u32, modifier: i32, forms: Forms) -> Option<Self> {
-        let (digits, kind) = (u8::try_from(modifier).unwrap_or(6), Pg::from_oid(oid)?);
+        let digits = u8::try_from(modifier).unwrap_or(6);
+        let kind = Pg::from_oid(oid)?;
         // An array whose items are not separated by commas stays text.
         if let (tokio_postgres::types::Kind::Array(item), true) =
             (kind.kind(), forms.has_arrays && kind != Pg::BOX_ARRAY)
@@ -159,10 +160,12 @@ pub(super) fn digits(modifier: i32) -> Option<(i32, i32)> {
 
 /// The items of `{a,"b c",NULL}`. `None` for several dimensions, or for bounds that do not begin at 1.
 fn items(text: &str) -> Option<Vec<Option<String>>> {
-    let (mut rest, mut items) = (text.strip_prefix('{')?.strip_suffix('}')?, Vec::new());
+    let mut rest = text.strip_prefix('{')?.strip_suffix('}')?;
+    let mut items = Vec::new();
     while !rest.is_empty() {
         if let Some(quoted) = rest.strip_prefix('"') {
-            let (mut item, mut letters) = (String::new(), quoted.chars());
+            let mut item = String::new();
+            let mut letters = quoted.chars();
             while let Some(letter) = letters.next().filter(|letter| *letter != '"') {
                 item.push(if letter == '\\' { letters.next()? } else { letter });
             }
@@ -192,8 +195,8 @@ fn duration(text: &str) -> Option<i64> {
         for (letter, unit) in units {
             if let Some((number, after)) = rest.split_once(letter) {
                 let millionths = i128::try_from(crate::data::unscale(number, 6)?).ok()?;
-                (micros, rest) =
-                    (micros.checked_add((millionths * i128::from(unit) / 1_000_000).try_into().ok()?)?, after);
+                micros = micros.checked_add((millionths * i128::from(unit) / 1_000_000).try_into().ok()?)?;
+                rest = after;
             }
         }
     }
@@ -211,7 +214,9 @@ fn date_and_time(text: &str) -> Option<(i64, &str)> {
     let (text, is_bc) = text.strip_suffix(" BC").map_or((text, false), |text| (text, true));
     let (date, time) = text.split_once(' ').unwrap_or((text, ""));
     let mut parts = date.split('-').map(|part| part.parse::<u32>().ok().map(i64::from));
-    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
+    let year = parts.next()??;
+    let month = parts.next()??;
+    let day = parts.next()??;
     Some((calendar::days(if is_bc { 1 - year } else { year }, month, day), time))
 }
 

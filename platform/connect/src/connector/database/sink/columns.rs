@@ -241,9 +241,11 @@ mod tests {
 
     #[test]
     fn a_column_that_would_change_a_value_needs_another_type() {
-        let (text, float, money) =
-            (Schema::optional(Type::String), Schema::optional(Type::Float64), decimal::as_text(Some((9, 4))));
-        let (time, cents) = (temporal::timestamp_schema(6), Limit::Digits(Some((8, 2))));
+        let text = Schema::optional(Type::String);
+        let float = Schema::optional(Type::Float64);
+        let money = decimal::as_text(Some((9, 4)));
+        let time = temporal::timestamp_schema(6);
+        let cents = Limit::Digits(Some((8, 2)));
         for (limit, schema, kept, changed, needed) in [
             (Limit::Bits(32), &text, "-70", "007", ColumnType::Text),
             (Limit::Bits(64), &float, "19", "19.49", ColumnType::Double),

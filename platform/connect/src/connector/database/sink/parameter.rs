@@ -39,8 +39,8 @@ impl Parameter {
     ) -> Result<Self, &'static str> {
         use ColumnKind as To;
         let logical = schema.and_then(|schema| schema.name.as_deref()).unwrap_or_default();
-        let (has_bits, has_shape) =
-            (logical == "io.debezium.data.Bits", logical.starts_with("io.debezium.data.geometry."));
+        let has_bits = logical == "io.debezium.data.Bits";
+        let has_shape = logical.starts_with("io.debezium.data.geometry.");
         let text = match (value, column) {
             (Value::Null, _) => return Ok(Self::Null),
             (Value::Boolean(value), To::Integer | To::Bits) => return Ok(Self::Integer((*value).into())),
@@ -160,8 +160,8 @@ fn time_text(number: i64, logical: &str) -> Result<String, &'static str> {
         }
         (Meaning::Time | Meaning::Duration, _) => temporal::time_text(micros()?, 6),
         (Meaning::Timestamp, _) => {
-            let ((year, month, day), time) =
-                (calendar::date(micros()?.div_euclid(DAY_MICROS)), micros()?.rem_euclid(DAY_MICROS));
+            let (year, month, day) = calendar::date(micros()?.div_euclid(DAY_MICROS));
+            let time = micros()?.rem_euclid(DAY_MICROS);
             with_era(year, &format!("{month:02}-{day:02} {}", temporal::time_text(time, 6)))
         }
     })

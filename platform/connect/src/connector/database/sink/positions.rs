@@ -55,7 +55,10 @@ impl Earlier {
             let mut known = partition.earlier_topic_ids.iter().chain(&partition.topic_id);
             partition.restored_at.is_some() && known.all(|it| it != id)
         };
-        let (mut open, mut accepted, mut foreign, mut is_forked) = (None, None, None, false);
+        let mut open = None;
+        let mut accepted = None;
+        let mut foreign = None;
+        let mut is_forked = false;
         // A position is 0 until the first write, also in a partition that began at a later offset.
         for (id, offset) in positions.filter(|(_, offset)| *offset > 0) {
             let end = match id.split_once(ACCEPTED_FOR) {
@@ -160,7 +163,8 @@ impl Positions {
     pub(super) fn acceptance(&self, partition: &Partition) -> String {
         let prefix = format!("{:.200}@", partition.topic);
         let id = partition.topic_id.as_deref().unwrap_or_default();
-        let (own, length) = (format!("{prefix}{id}"), prefix.len());
+        let own = format!("{prefix}{id}");
+        let length = prefix.len();
         let [connector, prefix, own] = [&self.connector, &prefix, &own].map(|name| quoted(name, '\''));
         format!(
             "UPDATE {POSITIONS} SET topic = concat(left(topic, {}), '{ACCEPTED_FOR}{id}') WHERE connector = {connector} \

@@ -107,7 +107,8 @@ impl From<String> for Misfit {
 
 impl Rules {
     pub(super) fn new(settings: &Settings) -> Result<Self> {
-        let (is_upsert, key_fields) = (settings.text("insert.mode") == "upsert", settings.list("pk.fields"));
+        let is_upsert = settings.text("insert.mode") == "upsert";
+        let key_fields = settings.list("pk.fields");
         let rules = Self {
             has_key: is_upsert || settings.optional("pk.mode").is_some(),
             is_key_in_value: settings.optional("pk.mode") == Some("record_value"),
@@ -129,7 +130,8 @@ impl Rules {
     /// The statement that creates a table for this record. `None` if it only removes rows.
     pub(super) fn creation<D: Database>(&self, table: &str, record: &Record) -> Result<Option<String>, String> {
         const ADVICE: &str = "set schemas.enable=true on the converters of both sides";
-        let (value, key) = ((&record.value.value, record.value.schema.as_deref()), record.key.schema.as_deref());
+        let value = (&record.value.value, record.value.schema.as_deref());
+        let key = record.key.schema.as_deref();
         let (row, schema) = field(value, "after").filter(|_| record.is_change()).unwrap_or(value);
         if row.is_null() {
             return Ok(None);
@@ -195,8 +197,8 @@ impl Target {
 
     /// Statements that change nothing, and need the rights that records need.
     pub(super) fn probes<D: Database>(&self) -> Vec<String> {
-        let (name, table) =
-            (&self.columns.iter().rfind(|column| !column.is_generated).unwrap_or(&self.columns[0]).name, &self.name);
+        let name = &self.columns.iter().rfind(|column| !column.is_generated).unwrap_or(&self.columns[0]).name;
+        let table = &self.name;
         let name = quoted(name, D::QUOTE);
         let mut all = vec![format!("INSERT INTO {table} ({name}) {} SELECT NULL WHERE false", D::BEFORE_VALUES)];
         if self.rules.is_upsert {
@@ -219,7 +221,8 @@ impl Target {
 
     /// The offsets of the records whose rows the next one of their key replaces or deletes.
     pub(super) fn overwritten<D: Database>(&self, records: &[Record]) -> BTreeSet<i64> {
-        let (mut last, mut overwritten) = (BTreeMap::new(), BTreeSet::new());
+        let mut last = BTreeMap::new();
+        let mut overwritten = BTreeSet::new();
         for record in records.iter().filter(|_| self.rules.is_upsert && !self.key.is_empty()) {
             let Ok(Some(Row { operation, cells, key })) = self.row::<D>(record) else { continue };
             let columns = BTreeSet::from_iter(cells.iter().map(|(at, _)| *at));
@@ -253,7 +256,8 @@ impl Target {
             };
             let is_alone =
                 first.operation == Operation::Update || self.key.is_empty() && first.operation == Operation::Delete;
-            let (mut keys, mut bytes) = (BTreeSet::from([&first.key]), first.bytes());
+            let mut keys = BTreeSet::from([&first.key]);
+            let mut bytes = first.bytes();
             let same_shape = ahead.iter().map_while(|(_, row)| row.as_ref().ok()).take_while(|row| {
                 bytes += row.bytes();
                 !is_alone
@@ -264,7 +268,8 @@ impl Target {
             });
             let count = (1 + same_shape.count()).min(PARAMETERS_MAX / (first.cells.len() + first.key.len()));
             // Powers of two, so that few statements are prepared.
-            let (mut end, mut all) = (start + 1, vec![first]);
+            let mut end = start + 1;
+            let mut all = vec![first];
             for (index, row) in ahead.drain(..(1 << count.ilog2()) - 1) {
                 end = index + 1;
                 all.extend(row);
@@ -275,10 +280,15 @@ impl Target {
 
     fn statement<D: Database>(&self, rows: Vec<Row>) -> Statement {
         let columns = |cells: &[(usize, Parameter)]| Vec::from_iter(cells.iter().map(|(at, _)| &self.columns[*at]));
-        let (operation, count, others, key) =
-            (rows[0].operation, rows.len() as u64, columns(&rows[0].cells), columns(&rows[0].key));
-        let (name, Self { name: table, from, .. }) = (|column: &Column| quoted(&column.name, D::QUOTE), self);
-        let (mut parameters, mut guard, mut expects) = (Vec::new(), None, None);
+        let operation = rows[0].operation;
+        let count = rows.len() as u64;
+        let others = columns(&rows[0].cells);
+        let key = columns(&rows[0].key);
+        let name = |column: &Column| quoted(&column.name, D::QUOTE);
+        let Self { name: table, from, .. } = self;
+        let mut parameters = Vec::new();
+        let mut guard = None;
+        let mut expects = None;
         let mut bind = |at: usize, parameter| {
             parameters.push(parameter);
             D::placeholder(parameters.len(), &self.columns[at].kind)
@@ -287,10 +297,8 @@ impl Target {
             let values = |row: Row| {
                 Vec::from_iter(row.cells.into_iter().chain(row.key).map(|(at, value)| bind(at, value))).join(", ")
             };
-            let (values, names) = (
-                Vec::from_iter(rows.into_iter().map(values)),
-                Vec::from_iter(others.iter().chain(&key).map(|it| name(it))),
-            );
+            let values = Vec::from_iter(rows.into_iter().map(values));
+            let names = Vec::from_iter(others.iter().chain(&key).map(|it| name(it)));
             let conflict =
                 if operation == Operation::Upsert { D::on_conflict(table, &key, &others) } else { String::new() };
             if key.iter().any(|column| column.folds) {
@@ -303,7 +311,8 @@ impl Target {
                 values.join("), (")
             )
         } else {
-            let (mut assignments, mut conditions) = (Vec::new(), Vec::new());
+            let mut assignments = Vec::new();
+            let mut conditions = Vec::new();
             for row in rows {
                 assignments.extend(
                     row.cells
@@ -452,7 +461,8 @@ impl Target {
         record: &Record,
         row: Option<Part<'_>>,
     ) -> Result<(usize, Parameter), Misfit> {
-        let (name, key) = (&self.columns[at].name, (&record.key.value, record.key.schema.as_deref()));
+        let name = &self.columns[at].name;
+        let key = (&record.key.value, record.key.schema.as_deref());
         let find = |part @ (value, _): Part<'_>| {
             let Value::Struct(fields) = value else { return None };
             let folded = || {

@@ -54,7 +54,8 @@ struct Refusal {
 /// The table of a topic, as `table` or `schema.table`.
 pub(in crate::connector::database) fn table_of(settings: &Settings, topic: &str) -> String {
     let mut parts = topic.rsplit('.');
-    let (table, schema) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let table = parts.next().unwrap_or_default();
+    let schema = parts.next().unwrap_or_default();
     let values =
         [("${topic}", topic), ("${flat_topic}", &topic.replace('.', "_")), ("${schema}", schema), ("${table}", table)];
     values
@@ -67,7 +68,8 @@ impl<D: Database> Writer<D> {
         if table_of(settings, "a.b").contains("${") {
             return Err(Error::setting("table", "it can have only ${topic}, ${flat_topic}, ${schema} and ${table}"));
         }
-        let (rules, positions) = (Rules::new(settings)?, Positions::new(settings.name()));
+        let rules = Rules::new(settings)?;
+        let positions = Positions::new(settings.name());
         Ok(Self {
             database,
             settings: settings.clone(),
@@ -157,7 +159,8 @@ impl<D: Database> Writer<D> {
 
     /// Where to begin in a topic that has replaced another one. Fails if a restore would make inserts repeat.
     async fn earlier_position(&mut self, partition: &Partition) -> Result<i64> {
-        let (Partition { topic, index, .. }, statement) = (partition, self.positions.acceptance(partition));
+        let Partition { topic, index, .. } = partition;
+        let statement = self.positions.acceptance(partition);
         let start = partition.restored_at.unwrap_or(0);
         let message = match self.positions.earlier(&mut self.database, partition).await? {
             Earlier::Until(offset) => {
@@ -357,7 +360,8 @@ impl<D: Database> Writer<D> {
 
     /// Stores the records before the first one that the table refuses, or before a truncation.
     pub(super) async fn write(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
-        let (first, table) = (&records[0], table_of(&self.settings, &records[0].topic));
+        let first = &records[0];
+        let table = table_of(&self.settings, &records[0].topic);
         let is_truncation = |record: &Record| record.is_truncation() && self.settings.boolean("truncate.enabled");
         let records = &records[..records.iter().position(is_truncation).unwrap_or(records.len())];
         let target = match self.targets.remove(&table) {
@@ -399,7 +403,10 @@ impl<D: Database> Writer<D> {
         (table, target): (&str, &mut Target),
         all: &[Record],
     ) -> Result<Written> {
-        let (mut records, mut is_current, mut overwritten, mut altered) = (all, false, None, BTreeMap::new());
+        let mut records = all;
+        let mut is_current = false;
+        let mut overwritten = None;
+        let mut altered = BTreeMap::new();
         loop {
             let attempt = self.attempt((table, target), partition, records, overwritten.as_ref());
             let Refusal { range, misfit, is_conflict } =
@@ -469,7 +476,8 @@ impl<D: Database> Writer<D> {
                 Some(false) => Positions::note_loss(&mut self.database, table).await.map(|()| true)?,
                 has_rows => has_rows.is_none(),
             };
-        let (mut range, mut cure) = (0..0, None);
+        let mut range = 0..0;
+        let mut cure = None;
         let written = Written::through(&records[records.len() - 1]);
         let result = async {
             for (of_records, statement) in target.statements::<D>(records, overwritten) {
