@@ -9,12 +9,24 @@ const EPOCH_DAYS: i64 = 719_468;
 
 /// What the number of a logical type counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Meaning {
+pub enum Meaning {
+    /// Days since 1970.
     Date,
-    /// Since midnight.
+    /// The time since midnight.
     Time,
+    /// A length of time.
     Duration,
+    /// The time since 1970.
     Timestamp,
+}
+
+/// What an integer with a logical type of time stands for. [`Schema::time_unit`](crate::Schema::time_unit) returns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeUnit {
+    /// What the integer counts.
+    pub meaning: Meaning,
+    /// The length of one step of the integer.
+    pub nanoseconds: i64,
 }
 
 /// Kafka Connect's logical types.

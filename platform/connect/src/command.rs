@@ -13,7 +13,7 @@ use kauri_manual::{Completions, Man};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{Config, Connectors, Error, Setup, config, reference, rest::Listener};
+use crate::{Config, Connectors, Error, Setup, config, reference, rest::Listener, trial::Age};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -61,7 +61,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Compares the tables of a source with the copies of a SQL sink, and names the rows that differ.
+    /// Compares the tables of a source with the copies of a sink, and names the rows that differ.
     ///
     /// Both may change meanwhile. It only reads, and needs no cluster. It exits with 1 if a table differs.
     #[cfg(any(feature = "postgres", feature = "mysql"))]
@@ -160,7 +160,7 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         Command::Check { files, paths, json } => {
             let setup = paths.setup(connectors)?;
             let mut out = std::io::stdout();
-            let checked = check(&setup, &files).await;
+            let checked = check(&setup, &files, Age::New).await;
             for (file, config, errors) in &checked {
                 let errors = Vec::from_iter(errors.iter().map(Error::to_string));
                 let warnings = setup.warnings(config);
@@ -221,7 +221,7 @@ async fn serve(
 
     let mut configs = Vec::new();
     let mut mistakes = String::new();
-    for (file, config, mut errors) in check(&setup, files.unwrap_or_default()).await {
+    for (file, config, mut errors) in check(&setup, files.unwrap_or_default(), Age::MayHaveRun).await {
         if config.get("worker").is_some_and(|worker| !worker.is_empty() && *worker != name) {
             errors.push(Error::setting("worker", format!("it would never run, because this worker is {name}")));
         }
@@ -318,17 +318,7 @@ impl Verify {
         let source = resolve(&self.source)?;
         let sink = resolve(&self.sink)?;
         let wait = Duration::from_secs(self.wait.into());
-        Verification {
-            source,
-            sink,
-            tables: &self.table,
-            wait,
-            load_percent: None,
-            may_have_more: false,
-            tell: &mut tell,
-        }
-        .run()
-        .await?;
+        Verification { source, sink, tables: &self.table, wait, background: None, tell: &mut tell }.run().await?;
         match failed {
             0 => Ok(()),
             _ => Err(format!(
@@ -345,15 +335,16 @@ fn read(file: &Path) -> Result<Config, Box<dyn std::error::Error>> {
 }
 
 /// Each file with its configuration and its mistakes.
-async fn check<'a>(setup: &Setup, files: &'a [PathBuf]) -> Vec<(&'a Path, Config, Vec<Error>)> {
+async fn check<'a>(setup: &Setup, files: &'a [PathBuf], age: Age) -> Vec<(&'a Path, Config, Vec<Error>)> {
     let mut checked: Vec<(&Path, Config, _)> = Vec::new();
+    let all = Vec::from_iter(files.iter().filter_map(|file| read(file).ok()));
     for file in files {
         let (config, errors) = match read(file).map_err(Error::fatal) {
             Ok(config) if checked.iter().any(|(_, other, _)| other.get("name") == config.get("name")) => {
                 (config, vec![Error::setting("name", "an earlier file has a connector of this name")])
             }
             Ok(config) => match setup.check_beside(&config, checked.iter().map(|(_, other, _)| other)) {
-                Ok(()) => (config.clone(), setup.check(&config).await),
+                Ok(()) => (config.clone(), setup.check_with(&config, age, &all).await),
                 Err(error) => (config, vec![error]),
             },
             Err(error) => (Config::new(), vec![error]),

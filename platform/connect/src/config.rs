@@ -8,7 +8,7 @@ use kauri_client::is_topic_name_character;
 use tokio::time::timeout;
 
 use crate::{
-    Connectors, Error, Result, Setting, Settings,
+    Connectors, Error, Result, Role, Setting, Settings,
     access::Access,
     connector::{Direction, Plugin},
     data::{Converter, Schemas},
@@ -21,7 +21,7 @@ use crate::{
 /// The settings of a connector as its user wrote them, with references to secrets.
 pub type Config = BTreeMap<String, String>;
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
 const CONVERTERS: &[&str] = &["json", "json-base64", "string", "bytes", "avro", "protobuf", "json-schema"];
 pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
@@ -50,7 +50,7 @@ pub(crate) const COMMON: &[Setting] = &[
          With `all` it becomes a dead letter.",
     )
     .default("none"),
-    Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires."),
+    Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires.").only_with("errors.tolerance", &["all"]),
 ];
 
 macro_rules! for_both_converters {
@@ -113,6 +113,16 @@ pub(crate) const OF_SINKS: &[Setting] = &[
         "Passes a tombstone to the sink, drops it, or rejects it.",
     )
     .default("write"),
+    Setting::integer(
+        "verify.load.percent",
+        0,
+        100,
+        "For a sink that keeps a copy: the share of the time in which it compares its tables with those of their sources, \
+         and ten times that after a suspicion. A difference becomes a warning. 0 turns that off.",
+    )
+    .default("1"),
+    Setting::integer("verify.wait.ms", 1000, 86_400_000, "How long a row of a busy table may differ in that comparison, and the pause before each pass.")
+    .default("60000"),
 ];
 
 /// A configuration that has passed every check that needs no other system.
@@ -154,6 +164,7 @@ impl Checked {
         let transforms = Transforms::new(config, plugin.direction).map_err(|found| errors.extend(found));
         let (Ok(mut settings), Ok(transforms)) = (settings, transforms) else { return Err(errors) };
         settings.splits_topics = transforms.splits_topics();
+        settings.renames_topics = transforms.routers().next().is_some();
 
         let mut refuse_if =
             |is_wrong: bool, name, reason| errors.extend(is_wrong.then(|| Error::setting(name, reason)));
@@ -195,6 +206,48 @@ impl Checked {
         } else {
             Err(errors)
         }
+    }
+
+    /// Names the settings of the `written` configuration that have no effect.
+    pub(crate) fn warnings(&self, written: &Config) -> Vec<String> {
+        let mut warnings = self.translation.warnings.clone();
+        for setting in self.plugin.settings() {
+            let is_changed =
+                written.get(setting.name).is_some_and(|it| !it.is_empty() && Some(&**it) != setting.default);
+            if is_changed && let Some(why) = self.why_unused(&setting) {
+                warnings.push(format!("{} has no effect {why}", setting.name));
+            }
+        }
+        if !self.plugin.uses_topic {
+            let why = format!("{} does not use the new name of a topic", self.plugin.class.name);
+            warnings.extend(
+                self.transforms.final_routers().map(|name| format!("the transform `{name}` has no effect: {why}")),
+            );
+        }
+        for predicate in self.settings.list("predicates") {
+            if !written.iter().any(|(name, value)| name.ends_with(".predicate") && value == predicate) {
+                warnings.push(format!("the predicate `{predicate}` has no effect: no transform names it"));
+            }
+        }
+        warnings
+    }
+
+    /// Completes "it has no effect".
+    fn why_unused(&self, setting: &Setting) -> Option<String> {
+        let name = setting.name;
+        let converter = if name.starts_with("key.") { &self.keys } else { &self.values };
+        let why = if name == "tasks.max" && self.plugin.direction == Direction::Source {
+            "for a source, which has one task"
+        } else if name.starts_with("verify.") && (self.plugin.role)(&self.settings) == Role::Archive {
+            "for a sink that keeps no copy of a table"
+        } else if name.ends_with(".schemas.enable") && !matches!(converter, Converter::JsonWithSchemas(_)) {
+            "unless the converter is `json`"
+        } else if OF_REGISTRY.iter().any(|it| it.name == name) && converter.schemas().is_none() {
+            "unless the converter uses a registry"
+        } else {
+            return setting.unmet_condition(&self.settings).map(|condition| format!("without {condition}"));
+        };
+        Some(why.to_owned())
     }
 
     /// The topic for dead letters, if there are to be any.

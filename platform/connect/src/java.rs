@@ -215,7 +215,7 @@ const CLASSES: &[Class] = &[
     Class {
         names: "io.debezium.connector.postgresql.PostgresConnector",
         own: "postgres-source",
-        rules: &[&[("database.sslmode", Renamed("sslmode"))], DEBEZIUM],
+        rules: &[&[("database.sslmode", Renamed("sslmode")), ("database.server.id", Tuning)], DEBEZIUM],
         defaults: &[
             ("slot.name", "debezium"),
             ("publication.name", "dbz_publication"),
@@ -303,13 +303,14 @@ const CLASSES: &[Class] = &[
                 "behavior.on.malformed.documents drop.invalid.message",
                 Only("fail false", "set errors.tolerance=all and a topic for dead letters"),
             ),
-            ("topic.index.map", Lacking("rename topics with RegexRouter")),
+            ("topic.index.map", Part),
             ("topic.key.ignore", Lacking("use a second connector with key.ignore=true")),
         ]],
         defaults: &[("behavior.on.null.values", "fail")],
         join: |it| {
             let url = split(it.part("connection.url").unwrap_or_default()).next().unwrap_or_default();
             it.set("url", url, "connection.url");
+            it.index_map();
         },
     },
     Class {
@@ -478,7 +479,11 @@ pub(crate) fn translate(written: &Config) -> (Config, Vec<Error>, Translation) {
         prefix.matches('.').count() == 2 && (prefix.starts_with("transforms.") || prefix.starts_with("predicates."))
     });
     let types = Vec::from_iter(types.map(|(prefix, name)| {
-        (prefix, TRANSFORM_PACKAGES.iter().find_map(|it| name.strip_prefix(it)).unwrap_or(name))
+        match TRANSFORM_PACKAGES.iter().find_map(|it| name.strip_prefix(it)).unwrap_or(name) {
+            // Its name before Debezium 0.10.
+            "UnwrapFromEnvelope" => (prefix, "ExtractNewRecordState"),
+            name => (prefix, name),
+        }
     }));
     // Java ignores the others.
     let is_listed = |key: &str| match Vec::from_iter(key.splitn(3, '.'))[..] {
@@ -664,6 +669,15 @@ impl<'a> Translator<'a> {
         ] {
             self.set_default(name, value);
         }
+    }
+
+    /// Java applies `topic.index.map` after all transforms.
+    fn index_map(&mut self) {
+        let Some(renames) = self.part("topic.index.map") else { return };
+        let names = Vec::from_iter(split(self.part("transforms").unwrap_or_default()).chain(["topic-index-map"]));
+        self.set("transforms", &names.join(","), "transforms");
+        self.set_default("transforms.topic-index-map.type", "RenameTopics");
+        self.set("transforms.topic-index-map.renames", renames, "topic.index.map");
     }
 
     fn jdbc(&mut self) {

@@ -33,6 +33,8 @@
 //! }
 //! ```
 //!
+//! A sink that keeps a table reads [`Record::change`], and declares [`Role::Copy`].
+//!
 //! [`Setup`] makes a [`Worker`] without the command line and the REST API, for other programs and for simulations.
 #![forbid(unsafe_code)]
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -49,13 +51,18 @@ mod reference;
 mod rest;
 mod settings;
 mod transform;
+mod trial;
 mod worker;
 
 pub use self::{
+    calendar::{Meaning, TimeUnit},
     command::main,
     config::Config,
-    connector::{Class, Connectors, Health, Partition, Rejected, Sink, Source, Written},
-    data::{Data, Field, Placement, Record, Schema, Type, Value},
+    connector::{
+        BoxFuture, Class, Columns, Connectors, Continuation, EarlierPosition, Health, HeldTable, Partition, Rejected,
+        Review, Role, Sample, Sink, Source, Staged, Suspicion, TableReader, Verdict, Written,
+    },
+    data::{Barrier, Cause, Change, Data, Field, Placement, Record, Row, Schema, Type, Value},
     error::{Error, Result},
     settings::{Setting, Settings},
     worker::{Setup, State, Status, Target, Worker},

@@ -28,6 +28,14 @@ pub struct Setting {
     pub(crate) default: Option<&'static str>,
     pub(crate) is_required: bool,
     pub(crate) description: &'static str,
+    condition: Option<Condition>,
+}
+
+/// See [`Setting::only_with`].
+#[derive(Clone, Copy, Debug)]
+struct Condition {
+    setting: &'static str,
+    values: &'static [&'static str],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +51,7 @@ pub(crate) enum Kind {
 
 impl Setting {
     const fn new(name: &'static str, kind: Kind, description: &'static str) -> Self {
-        Self { name, kind, default: None, is_required: false, description }
+        Self { name, kind, default: None, is_required: false, description, condition: None }
     }
 
     /// Any text.
@@ -91,6 +99,22 @@ impl Setting {
         Self { is_required: true, ..self }
     }
 
+    /// It has an effect only if another setting has one of these values, or any value if there are none. A configuration
+    /// that sets it in vain gets a warning.
+    pub const fn only_with(self, setting: &'static str, values: &'static [&'static str]) -> Self {
+        Self { condition: Some(Condition { setting, values }), ..self }
+    }
+
+    /// What the settings lack for this one to have an effect.
+    pub(crate) fn unmet_condition(&self, settings: &Settings) -> Option<String> {
+        let Condition { setting, values } = self.condition?;
+        match settings.optional(setting) {
+            Some(value) if values.is_empty() || values.contains(&value) => None,
+            _ if values.is_empty() => Some(setting.to_owned()),
+            _ => Some(format!("{setting}={}", values.join(" or "))),
+        }
+    }
+
     /// The value that a connector gets for what the configuration says. An error never quotes a secret or a URL.
     fn resolve(&self, written: &str, access: &Access, secrets: &mut Vec<String>) -> Result<String, String> {
         const ADVICE: &str = "configurations are stored and shown, so write ${env:CONNECT_NAME} or ${file:/path}";
@@ -136,6 +160,9 @@ pub struct Settings {
     /// The transforms may give the records of one topic different topics.
     #[cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code))]
     pub(crate) splits_topics: bool,
+    /// The transforms may give a record another topic.
+    #[cfg_attr(not(feature = "elasticsearch"), allow(dead_code))]
+    pub(crate) renames_topics: bool,
 }
 
 impl Settings {

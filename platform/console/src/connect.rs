@@ -108,6 +108,9 @@ pub(crate) struct Task {
     pub(crate) worker: Option<String>,
     pub(crate) error: Option<String>,
     pub(crate) warnings: Vec<String>,
+    /// A worker of 0.1.0 has none.
+    #[serde(default)]
+    pub(crate) notes: Vec<String>,
     pub(crate) progress: Option<String>,
     pub(crate) verification: Option<String>,
     #[serde(skip_serializing)]

@@ -52,6 +52,8 @@ impl Sink for HttpSink {
         defaults: &[("key.converter", "bytes"), ("value.converter", "bytes")],
     };
 
+    const USES_TOPIC: bool = false;
+
     /// It sends nothing, because any request could have an effect.
     async fn check(settings: &Settings) -> Result<()> {
         Self::open(settings).await.map(drop)

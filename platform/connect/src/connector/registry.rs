@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{FutureExt, future::BoxFuture};
 
-use super::{Class, Sink, Source};
+use super::{Class, Role, Sample, Sink, Source, TableReader};
 use crate::{
     Config, Error, Result, Setting, Settings,
     config::{self, Checked},
@@ -27,6 +27,12 @@ impl Connectors {
             check: |settings| S::check(settings).boxed(),
             reset: |settings| S::reset(settings).boxed(),
             resource: S::resource,
+            samples: |settings| S::samples(settings).boxed(),
+            uses_topic: true,
+            role: |_| Role::Archive,
+            reader: |_, _| {
+                async { Err(Error::fatal("a source has no copy; name the source first, and then the sink")) }.boxed()
+            },
             run: |task, config| worker::run_source::<S>(task, config).boxed(),
         })
     }
@@ -39,6 +45,10 @@ impl Connectors {
             check: |settings| S::check(settings).boxed(),
             reset: |settings| S::reset(settings).boxed(),
             resource: |_| None,
+            samples: |_| async { Ok(Vec::new()) }.boxed(),
+            uses_topic: S::USES_TOPIC,
+            role: S::role,
+            reader: |settings, source| S::reader(settings, source).boxed(),
             run: |task, config| worker::run_sink::<S>(task, config).boxed(),
         })
     }
@@ -79,6 +89,11 @@ pub(crate) struct Plugin {
     pub(crate) check: fn(&Settings) -> BoxFuture<'_, Result<()>>,
     pub(crate) reset: fn(&Settings) -> BoxFuture<'_, Result<()>>,
     pub(crate) resource: fn(&Settings) -> Option<String>,
+    pub(crate) samples: fn(&Settings) -> BoxFuture<'_, Result<Vec<Sample>>>,
+    pub(crate) uses_topic: bool,
+    pub(crate) role: fn(&Settings) -> Role,
+    #[cfg_attr(not(any(feature = "postgres", feature = "mysql")), expect(dead_code))]
+    pub(crate) reader: for<'a> fn(&'a Settings, &'a Settings) -> super::BoxFuture<'a, Box<dyn TableReader>>,
     /// Runs a task until it is told to stop, or fails.
     pub(crate) run: for<'a> fn(&'a Task, &'a mut Checked) -> BoxFuture<'a, Result<()>>,
 }

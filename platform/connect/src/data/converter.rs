@@ -61,6 +61,14 @@ impl Converter {
         }
     }
 
+    /// Whether the data could be written. It registers nothing, and asks the registry only if there is a `topic`.
+    pub(crate) async fn try_encode(&mut self, topic: Option<&str>, data: Data) -> Result<(), String> {
+        match self {
+            Self::Registry(schemas) if !data.value.is_null() => schemas.try_write(topic, &data).await,
+            _ => self.encode(data).map(drop),
+        }
+    }
+
     /// Gives the decimals in a value the form in which they are written.
     pub(crate) fn pack(&self, data: &mut Data) -> Result<(), String> {
         match (self, &data.schema) {

@@ -153,7 +153,7 @@ pub(crate) fn schema_from_json(json: &Value) -> Result<Arc<Schema>, String> {
 }
 
 /// Turns a value that was parsed as plain JSON, or read from a registry, into one of this schema, and charges what that adds.
-pub(super) fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, String> {
+pub(crate) fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, String> {
     let base64 = |text: String| BASE64_STANDARD.decode(text).map_err(|_| "bytes must be in Base64".to_owned());
     let no_number = |_| "it is no number".to_owned();
     Ok(match (&schema.kind, value) {

@@ -3,6 +3,7 @@
 //! It is Kafka Connect's model, so that JSON with a schema means the same to both. Invariant: a decimal number never
 //! passes through a float.
 
+mod change;
 mod converter;
 mod envelope;
 mod mapping;
@@ -18,7 +19,12 @@ pub use kauri_schema::Value;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) use kauri_schema::decimal::{unpack as unpack_decimal, unscale};
 
-pub use self::schema::{Field, Schema, Type};
+#[cfg(feature = "elasticsearch")]
+pub(crate) use self::envelope::conform;
+pub use self::{
+    change::{Barrier, Cause, Change, Row},
+    schema::{Field, Schema, Type},
+};
 pub(crate) use self::{
     converter::Converter,
     envelope::{pack_decimals, schema_from_json, schema_to_json},
@@ -63,16 +69,14 @@ pub(crate) mod header {
     /// All rows of the table are gone. Its value is a number that differs for each such event.
     pub(crate) const TRUNCATE: &str = "__truncate";
     /// A value of the row is really the text of [`UNAVAILABLE`](super::UNAVAILABLE).
-    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
     pub(crate) const LITERAL: &str = "__literal";
-    /// The `op` of an unwrapped change without a key.
+    /// The `op` of an unwrapped change without a key, and of a truncation among unwrapped rows.
     pub(crate) const OPERATION: &str = "__op";
     /// See [`Placement::All`](super::Placement::All).
     pub(crate) const PARTITIONS: &str = "__partitions";
     /// Who has sent a change: `<group>-*`, or `<group>-<connector>` for a standalone worker.
     pub(crate) const SENDER: &str = "__sender";
     /// The row lacks values that could not be read again, because it is deleted since. That delete follows.
-    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
     pub(crate) const SUPERSEDED: &str = "__superseded";
 }
 
@@ -80,7 +84,6 @@ pub(crate) mod header {
 pub(crate) const UNAVAILABLE: &str = "__debezium_unavailable_value";
 
 /// Whether it is [`UNAVAILABLE`], as text or as bytes.
-#[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
 pub(crate) fn is_placeholder(value: &Value) -> bool {
     value.as_str() == Some(UNAVAILABLE) || matches!(value, Value::Bytes(bytes) if bytes == UNAVAILABLE)
 }
@@ -104,17 +107,6 @@ impl Record {
     /// The value of the last header with this name. A null value is empty.
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers.iter().rfind(|(found, _)| found == name).map(|(_, value)| value.as_deref().unwrap_or_default())
-    }
-
-    /// Whether it says that all rows of a table are gone.
-    pub(crate) fn is_truncation(&self) -> bool {
-        self.header(header::TRUNCATE).is_some()
-            || self.value.value.field("op").and_then(Value::as_str) == Some("t") && self.is_change()
-    }
-
-    /// Whether the value is a change event in Debezium's envelope.
-    pub(crate) fn is_change(&self) -> bool {
-        ["op", "after", "source"].iter().all(|name| self.value.value.field(name).is_some())
     }
 }
 

@@ -1,12 +1,12 @@
 //! The converters that use a schema registry. Each reads all three formats; `avro` also writes.
 //!
-//! Invariant: only `prepare_*` reaches the registry, and its errors stop or delay the task. So neither an outage nor a
+//! Invariant: a task reaches the registry only in `prepare_*`, whose errors make it wait. So neither an outage nor a
 //! refused schema makes a record a dead letter.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kauri_schema::{Format, Http, Notation, Registered, Registry, schema_id};
+use kauri_schema::{Format, Http, Notation, Parsed, Registered, Registry, path_segment, schema_id};
 use siphasher::sip::SipHasher13;
 
 use super::{Budget, Data, PerSchema, Placement, Schema, Type, Value, envelope::conform, mapping};
@@ -17,6 +17,7 @@ const RETRY_FOR: Duration = Duration::from_secs(2);
 const CACHE_BYTES: usize = 16 << 20;
 /// How many mapped schemas a converter keeps.
 const KNOWN_MAX: usize = 64;
+const NO_SCHEMA: &str = "it has no schema, which Avro needs; use `json`";
 
 #[derive(Debug)]
 pub(crate) struct Schemas {
@@ -93,14 +94,9 @@ impl Schemas {
     }
 
     pub(super) async fn prepare_write(&mut self, topic: &Arc<str>, data: &Data, placement: Placement) -> Result<()> {
-        let schema = match (&data.schema, &data.value) {
-            (Some(schema), _) => schema,
-            (None, Value::String(_)) => &self.plain[0],
-            (None, Value::Bytes(_)) => &self.plain[1],
-            (None, _) => {
-                self.prepared = Err("it has no schema, which Avro needs; use `json`".to_owned());
-                return Ok(());
-            }
+        let Some(schema) = &self.schema_of(data) else {
+            self.prepared = Err(NO_SCHEMA.to_owned());
+            return Ok(());
         };
         if let Some(&id) = self.written.get(schema, BTreeMap::new).get(topic) {
             return self.prepare(id).await;
@@ -115,6 +111,51 @@ impl Schemas {
         let id = Box::pin(self.register(topic, schema)).await.map_err(|error| self.failure(&error))?;
         self.written.get(schema, BTreeMap::new).insert(Arc::clone(topic), id);
         self.prepare(id).await
+    }
+
+    fn schema_of(&self, data: &Data) -> Option<Arc<Schema>> {
+        let [string, bytes] = &self.plain;
+        match (&data.schema, &data.value) {
+            (None, Value::String(_)) => Some(Arc::clone(string)),
+            (None, Value::Bytes(_)) => Some(Arc::clone(bytes)),
+            (schema, _) => schema.clone(),
+        }
+    }
+
+    /// See [`Converter::try_encode`](super::Converter::try_encode).
+    pub(super) async fn try_write(&self, topic: Option<&str>, data: &Data) -> Result<(), String> {
+        let schema = self.schema_of(data).ok_or(NO_SCHEMA)?;
+        let avro = kauri_schema::Schema::new(Format::Avro, mapping::to_avro(&schema).to_string());
+        Parsed::new(&avro, &[]).map_err(|why| format!("its schema has no form in Avro: {why}"))?;
+        let Some(topic) = topic else { return Ok(()) };
+        if self.setting("auto.register.schemas") == Some("false") {
+            let refusal = self.register(topic, &schema).await.err().filter(|error| !error.is_retriable());
+            return refusal.map_or(Ok(()), |error| Err(error.to_string()));
+        }
+        let subject = self.subject(topic, &schema);
+        let path = format!("/compatibility/subjects/{}/versions?verbose=true", path_segment(&subject));
+        // Registries differ in how they respond for a new subject, so only a clear refusal counts.
+        let verdict: serde_json::Value =
+            self.registry.request("POST", &path, Some(&serde_json::json!(avro))).await.unwrap_or_default();
+        // A subject takes a schema that it has, even if later versions differ.
+        if verdict["is_compatible"] == false && self.registry.look_up(&subject, &avro).await.is_err() {
+            let advice = format!("if all readers can take the change, run `kauri schema level {subject} none`");
+            return Err(format!("the registry would refuse its schema: {}; {advice}", verdict["messages"]));
+        }
+        Ok(())
+    }
+
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.settings.optional(&format!("{}.converter.{name}", self.part))
+    }
+
+    fn subject(&self, topic: &str, schema: &Schema) -> String {
+        let part = self.part;
+        match self.setting(&format!("{part}.subject.name.strategy")) {
+            Some("record") => mapping::record_name(schema),
+            Some("topic-record") => format!("{topic}-{}", mapping::record_name(schema)),
+            _ => format!("{topic}-{part}"),
+        }
     }
 
     pub(super) fn write(&self, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
@@ -150,16 +191,9 @@ impl Schemas {
     }
 
     async fn register(&self, topic: &str, schema: &Schema) -> kauri_schema::Result<i32> {
-        let part = self.part;
-        let avro = mapping::to_avro(schema);
-        let setting = |name: &str| self.settings.optional(&format!("{part}.converter.{name}"));
-        let subject = match setting(&format!("{part}.subject.name.strategy")) {
-            Some("record") => mapping::record_name(schema),
-            Some("topic-record") => format!("{topic}-{}", mapping::record_name(schema)),
-            _ => format!("{topic}-{part}"),
-        };
-        let avro = kauri_schema::Schema::new(Format::Avro, avro.to_string());
-        match (setting("auto.register.schemas"), setting("use.latest.version")) {
+        let subject = self.subject(topic, schema);
+        let avro = kauri_schema::Schema::new(Format::Avro, mapping::to_avro(schema).to_string());
+        match (self.setting("auto.register.schemas"), self.setting("use.latest.version")) {
             (Some("false"), Some("true")) => {
                 let latest = self.registry.version(&subject, None).await?.id;
                 mapping::check_units(schema, &*self.registry.by_id(latest).await?).map(|()| latest)

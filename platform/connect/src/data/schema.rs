@@ -5,6 +5,8 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use crate::calendar::{self, TimeUnit};
+
 /// The type of a value, and what it means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
@@ -87,6 +89,12 @@ impl Schema {
     /// Names the struct or the logical type.
     pub fn named(self, name: impl Into<String>) -> Self {
         Self { name: Some(name.into()), ..self }
+    }
+
+    /// The unit, if the schema has a logical type of Kafka Connect or Debezium that counts time.
+    pub fn time_unit(&self) -> Option<TimeUnit> {
+        let (meaning, nanoseconds) = calendar::unit(self.name.as_deref()?)?;
+        Some(TimeUnit { meaning, nanoseconds })
     }
 
     /// The fields of a struct. Other types have none.

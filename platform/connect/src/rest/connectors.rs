@@ -270,6 +270,9 @@ fn status_json(worker: &Worker, connector: &Connector) -> Value {
         if !status.warnings.is_empty() {
             task["warnings"] = json!(status.warnings);
         }
+        if !status.notes.is_empty() {
+            task["notes"] = json!(status.notes);
+        }
         if let Some(verification) = &status.verification {
             task["verification"] = json!(verification);
         }

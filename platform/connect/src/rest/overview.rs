@@ -13,19 +13,19 @@ use crate::{
     Status, Worker,
     config::DEAD_LETTER_TOPIC,
     connector::Direction,
-    worker::{Connector, TaskId, cluster_error, find_topics, group_of},
+    worker::{Connector, TaskId, Topics, cluster_error, group_of},
 };
 
 pub(super) async fn show(State(worker): State<Worker>) -> Json<Value> {
     let is_current = matches!(timeout(FRESHNESS_TIMEOUT, worker.refresh_statuses()).await, Ok(Ok(())));
     let own = worker.tasks();
     let task = |(id, status): (TaskId, Status)| {
-        let Status { state, worker, trace, warnings, progress, verification, .. } = status;
+        let Status { state, worker, trace, warnings, notes, progress, verification, .. } = status;
         // It changes all the time, so it is not in the status topic, and only the task's worker knows it.
         let lag_ms = own.get(&id).and_then(|task| task.source_lag()).map(|lag| lag.as_millis() as u64);
         json!({
             "id": id.index, "state": state, "worker": worker, "error": trace, "warnings": warnings,
-            "progress": progress, "verification": verification, "lag_ms": lag_ms,
+            "notes": notes, "progress": progress, "verification": verification, "lag_ms": lag_ms,
         })
     };
     let connector = |it: &Connector| {
@@ -48,7 +48,7 @@ pub(super) async fn lag(State(worker): State<Worker>, Named(connector, _): Named
         return Err(Refusal::bad_request("the lag of a source is in /overview of the worker that runs it"));
     }
     let admin = worker.client().admin();
-    let (topics, _) = find_topics(&worker, &worker.setup().resolve(&connector.config)?).await?;
+    let topics = Topics::find(&worker, &worker.setup().resolve(&connector.config)?).await?.names;
     let committed = admin.group_offsets(&group_of(&connector.name)).await.map_err(cluster_error)?;
     let logs = try_join_all(topics.iter().map(|topic| admin.offsets(topic))).await.map_err(cluster_error)?;
     let lags = topics.iter().zip(logs).map(|(topic, logs)| {

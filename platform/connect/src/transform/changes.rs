@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Route, fields};
 use crate::{
-    Data, Error, Field, Placement, Record, Result, Schema, Settings, Type, Value, calendar,
+    Cause, Change, Data, Error, Field, Placement, Record, Result, Schema, Settings, Type, Value, calendar,
     data::{Budget, PerSchema, header},
 };
 
@@ -29,12 +29,16 @@ enum Deletes {
 pub(super) struct Outbox {
     settings: Settings,
     pub(super) route: Route,
-    /// Each has its column, whether it becomes a header, and its new name.
-    additions: Vec<(String, bool, Arc<str>)>,
+    additions: Vec<Addition>,
 }
 
-fn operation(record: &Record) -> Option<&str> {
-    record.value.value.field("op")?.as_str()
+/// One more column of the outbox that an event gets.
+#[derive(Debug)]
+struct Addition {
+    column: String,
+    /// Otherwise it becomes a field beside the payload.
+    is_header: bool,
+    name: Arc<str>,
 }
 
 fn header_of(value: &Value) -> Option<bytes::Bytes> {
@@ -88,19 +92,26 @@ impl NewState {
 
     /// Returns whether the record is kept.
     pub(super) fn apply(&mut self, record: &mut Record, budget: &mut Budget) -> Result<bool, String> {
-        let is_delete = match (operation(record), self.deletes) {
-            _ if record.value.value.is_null() || record.is_truncation() && self.keeps_deletes() => {
-                return Ok(self.keeps_deletes());
+        if record.value.value.is_null() {
+            return Ok(self.keeps_deletes());
+        }
+        let is_delete = match record.change_of_event() {
+            None => {
+                return Err("the value is no change of a row: it needs `after`, and an `op` of c, r, u or d".to_owned());
             }
-            (Some("d" | "t"), Deletes::Drop) => return Ok(false),
-            (Some("t"), _) => {
-                return Err(
-                    "a truncation has no rows to mark as deleted; a Filter with HasHeaderKey `__truncate` drops it"
-                        .to_owned(),
-                );
+            Some(Change::Delete { .. } | Change::Truncation { .. }) if self.deletes == Deletes::Drop => {
+                return Ok(false);
             }
-            (Some(op @ ("c" | "r" | "u" | "d")), _) => op == "d",
-            _ => return Err("the value is no change of a row: its `op` must be c, r, u or d".to_owned()),
+            Some(Change::Truncation { .. }) if self.keeps_deletes() => {
+                record.headers.push((header::OPERATION.to_owned(), Some("t".into())));
+                return Ok(true);
+            }
+            Some(Change::Truncation { .. }) => {
+                let advice = "a Filter with HasHeaderKey `__truncate` drops it";
+                return Err(format!("a truncation has no rows to mark as deleted; {advice}"));
+            }
+            Some(Change::Delete { .. }) => true,
+            Some(Change::Upsert { .. } | Change::Superseded) => false,
         };
         let envelope = &record.value.value;
         let mut find = |(name, path): &(Arc<str>, String)| {
@@ -163,8 +174,12 @@ impl Outbox {
     pub(super) fn new(settings: &Settings) -> Result<Self> {
         const PLACEMENT: &str = "table.fields.additional.placement";
         let addition = |item: &str| match Vec::from_iter(item.split(':'))[..] {
-            [column, place @ ("header" | "envelope")] => Ok((column.to_owned(), place == "header", column.into())),
-            [column, place @ ("header" | "envelope"), name] => Ok((column.to_owned(), place == "header", name.into())),
+            [column, place @ ("header" | "envelope")] => {
+                Ok(Addition { column: column.to_owned(), is_header: place == "header", name: column.into() })
+            }
+            [column, place @ ("header" | "envelope"), name] => {
+                Ok(Addition { column: column.to_owned(), is_header: place == "header", name: name.into() })
+            }
             _ => Err(Error::setting(PLACEMENT, format!("write column:header or column:envelope, and not `{item}`"))),
         };
         let additions = settings.list(PLACEMENT).into_iter().map(addition).collect::<Result<_>>()?;
@@ -175,19 +190,37 @@ impl Outbox {
         })
     }
 
+    /// Whether this change of the outbox is an event.
+    fn publishes(&self, record: &Record) -> Result<bool, String> {
+        match record.change() {
+            Change::Upsert { cause: Cause::Insert, .. } => Ok(true),
+            Change::Upsert { cause: Cause::Snapshot, .. } => match self.settings.text("snapshot.rows") {
+                "publish" => Ok(true),
+                "skip" => Ok(false),
+                _ => Err("the outbox has older rows, and a snapshot would not keep their order. To keep it, set the \
+                          transform's snapshot.rows=skip, and then delete those rows and insert them again in order. \
+                          snapshot.rows=publish sends them in any order"
+                    .to_owned()),
+            },
+            Change::Upsert { .. } | Change::Superseded => {
+                if self.settings.text("table.op.invalid.behavior") == "fatal" {
+                    return Err("a row of the outbox was updated".to_owned());
+                }
+                tracing::warn!(topic = &*record.topic, "a row of the outbox was updated, which is no event");
+                Ok(false)
+            }
+            // Applications clean their outboxes up.
+            Change::Delete { .. } | Change::Truncation { .. } => Ok(false),
+        }
+    }
+
     /// Returns whether the record is kept.
     pub(super) fn apply(&self, record: &mut Record, budget: &mut Budget) -> Result<bool, String> {
-        match operation(record).filter(|_| record.is_change()) {
-            None => return Ok(!record.value.value.is_null()),
-            Some("c" | "r") => {}
-            Some("u") if self.settings.text("table.op.invalid.behavior") == "fatal" => {
-                return Err("a row of the outbox was updated".to_owned());
-            }
-            Some("u") => {
-                tracing::warn!(topic = &*record.topic, "a row of the outbox was updated, which is no event");
-                return Ok(false);
-            }
-            Some(_) => return Ok(false),
+        if !record.is_event() {
+            return Ok(!record.value.value.is_null());
+        }
+        if !self.publishes(record)? {
+            return Ok(false);
         }
         let mut row = std::mem::take(&mut record.value);
         let source_time = row.value.field("source").and_then(|source| source.field("ts_ms")).cloned();
@@ -227,7 +260,7 @@ impl Outbox {
                 .into();
         }
         let mut parts = vec![(Arc::from("payload"), payload)];
-        for (name, is_header, new) in &self.additions {
+        for Addition { column: name, is_header, name: new } in &self.additions {
             let data = column(name)?;
             budget.charge_text(data.value.as_str().unwrap_or_default())?;
             if *is_header {

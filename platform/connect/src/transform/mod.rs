@@ -4,20 +4,24 @@
 
 mod changes;
 mod fields;
+mod pattern;
 mod shapes;
 #[cfg(test)]
 mod tests;
 mod time;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use regex_lite::Regex;
 
 use self::{
     changes::{NewState, Outbox},
     fields::Change,
+    pattern::Pattern,
     shapes::Reshape,
-    time::Pattern,
 };
 use crate::{
     Config, Data, Error, Record, Result, Schema, Setting, Settings, Value,
@@ -109,11 +113,18 @@ pub(crate) const KINDS: &[Kind<Transform>] = &[
         build: |settings, _, _| Route::new(settings, "regex", "replacement").map(Transform::Route),
     },
     Kind {
+        name: "RenameTopics",
+        description: "Renames some topics, each once.",
+        settings: &[Setting::list("renames", "Pairs of `old:new`.").required()],
+        has_part: false,
+        build: |settings, _, _| Route::by_names(settings).map(Transform::Route),
+    },
+    Kind {
         name: "TimestampRouter",
         description: "Puts the record's timestamp into the topic's name.",
         settings: &[
             Setting::text("topic.format", "The new name.").default("${topic}-${timestamp}"),
-            Setting::text("timestamp.format", "A pattern with `yyyy`, `MM`, `dd`, `HH`, `mm`, `ss` and `SSS`, in UTC.").default("yyyyMMdd"),
+            Setting::text("timestamp.format", "A pattern of Java's `SimpleDateFormat`, in UTC and in English. `YYYY` is the year of the week only beside `w`.").default("yyyyMMdd"),
         ],
         has_part: false,
         build: |settings, _, _| {
@@ -194,6 +205,7 @@ pub(crate) const KINDS: &[Kind<Transform>] = &[
             Setting::list("table.fields.additional.placement", "More columns, each as `column:header` or `column:envelope`, with an optional `:name`."),
             Setting::boolean("table.expand.json.payload", "Whether the payload is parsed, instead of being sent as a string.").default("false"),
             Setting::choice("table.op.invalid.behavior", &["warn", "error", "fatal"], "An update is logged, or with `fatal` rejected.").default("warn"),
+            Setting::choice("snapshot.rows", &["reject", "skip", "publish"], "What becomes of the rows of a snapshot, which do not come in the order of their inserts.").default("reject"),
             Setting::text("route.by.field", "The column that chooses the topic.").default("aggregatetype"),
             Setting::text("route.topic.regex", "Must match its value.").default("(?<routedByValue>.*)"),
             Setting::text("route.topic.replacement", "The topic.").default("outbox.event.${routedByValue}"),
@@ -293,6 +305,23 @@ impl Transforms {
         Ok(Some(record))
     }
 
+    /// The names of the transforms that only rename topics.
+    pub(crate) fn routers(&self) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .filter(|it| matches!(it.transform, Transform::Route(_) | Transform::RouteByTime(..)))
+            .map(|it| &*it.name)
+    }
+
+    /// As [`Transforms::routers`], without those whose result a later transform may read.
+    pub(crate) fn final_routers(&self) -> impl Iterator<Item = &str> {
+        let reads_topic = |step: &Step| {
+            matches!(step.transform, Transform::Change(_, Fields { change: Change::Insert(_), .. }))
+                || matches!(step.condition, Some((Predicate::Topic(_), _)))
+        };
+        self.routers().filter(move |name| !self.0.iter().skip_while(|it| it.name != *name).skip(1).any(reads_topic))
+    }
+
     /// Whether records of one topic may get different topics.
     pub(crate) fn splits_topics(&self) -> bool {
         self.0.iter().any(|step| match step.transform {
@@ -309,7 +338,13 @@ impl Transforms {
             let (Transform::Route(route) | Transform::Outbox(Outbox { route, .. })) = &step.transform else {
                 return None;
             };
-            whole_match("", &Vec::from_iter(group.split(&route.1).map(regex_lite::escape)).join(".*")).ok()
+            let pattern = match route {
+                Route::Pattern { replacement, .. } => {
+                    Vec::from_iter(group.split(replacement).map(regex_lite::escape)).join(".*")
+                }
+                Route::Names(names) => Vec::from_iter(names.values().map(|name| regex_lite::escape(name))).join("|"),
+            };
+            whole_match("", &pattern).ok()
         };
         self.0.iter().filter_map(pattern).collect()
     }
@@ -332,6 +367,8 @@ impl Transforms {
             (Transform::Route(route), None | Some((Predicate::Topic(_), _))) => {
                 route.apply(&topic).map_err(Error::fatal)
             }
+            // Search sinks take the id out of a key that has one field.
+            (Transform::Extract(Part::Key, _), _) => Ok(topic),
             (Transform::NewState(state), _) if state.keeps_deletes() => Ok(topic),
             (Transform::Change(Part::Value, Fields { change: Change::Insert(_), .. }), _) => Ok(topic),
             _ => Err(Error::fatal(format!(
@@ -478,7 +515,7 @@ impl Transform {
             _ if record.is_truncation() => {}
             Self::Extract(part, name) => fields::extract(part.of(record), name)?,
             Self::Change(part, fields) => {
-                if let Some(name) = fields.change.misses(&part.of(record).value).filter(|_| record.is_change()) {
+                if let Some(name) = fields.change.misses(&part.of(record).value).filter(|_| record.is_event()) {
                     let advice =
                         "use the source's column.mask.list or column.exclude.list, or put ExtractNewRecordState first";
                     return Err(format!("`{name}` is inside of a change event, where it would stay: {advice}"));
@@ -505,9 +542,14 @@ impl Transform {
     }
 }
 
-/// Replaces a name if a regular expression matches all of it.
+/// Renames topics.
 #[derive(Debug)]
-struct Route(Regex, String);
+enum Route {
+    /// Replaces a name if the regular expression matches all of it.
+    Pattern { regex: Regex, replacement: String },
+    /// New names by old ones.
+    Names(BTreeMap<String, String>),
+}
 
 impl Route {
     fn new(settings: &Settings, regex: &str, replacement: &str) -> Result<Self> {
@@ -518,11 +560,23 @@ impl Route {
         bounded(settings.text(replacement)).map_err(|why| Error::setting(replacement, why))?;
         // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
         let numbers = Regex::new(r"\$(\d+)").expect("the constant regular expression is valid");
-        Ok(Self(compiled, numbers.replace_all(settings.text(replacement), "$${$1}").into_owned()))
+        let replacement = numbers.replace_all(settings.text(replacement), "$${$1}").into_owned();
+        Ok(Self::Pattern { regex: compiled, replacement })
+    }
+
+    fn by_names(settings: &Settings) -> Result<Self> {
+        let pair = |pair: &str| match pair.split_once(':') {
+            Some((old, new)) if !new.trim().is_empty() => Ok((old.trim().to_owned(), new.trim().to_owned())),
+            _ => Err(Error::setting("renames", format!("write `old:new`, not `{pair}`"))),
+        };
+        settings.list("renames").into_iter().map(pair).collect::<Result<_>>().map(Self::Names)
     }
 
     fn apply(&self, name: &str) -> Result<Arc<str>, String> {
-        bounded(&self.0.replace(&bounded(name)?, &self.1))
+        match self {
+            Self::Pattern { regex, replacement } => bounded(&regex.replace(&bounded(name)?, replacement)),
+            Self::Names(names) => bounded(names.get(name).map_or(name, String::as_str)),
+        }
     }
 }
 

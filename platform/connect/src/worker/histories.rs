@@ -8,6 +8,7 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    hash::{Hash, Hasher},
     sync::Arc,
     time::Duration,
 };
@@ -17,13 +18,14 @@ use kauri_client::{ErrorKind, NewRecord, Start, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::{Task, cluster_error, plan::config_key};
-use crate::{Result, config::Checked, transform::Transforms};
+use super::{Task, Worker, cluster_error, plan::config_key, topic_filter};
+use crate::{Health, Result, Settings, Suspicion, Verdict, config::Checked, transform::Transforms};
 
 /// How often the ids of the topics are compared, and how long that may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A route can match every topic of the cluster. Further ones get their warning with their first record.
 const INHERITED_MAX: usize = 2;
+/// Stored like a warning, but shown as a suspicion: it is what every takeover looks like.
 const REUSED: &str =
     "had records before this connector began to write it, and nothing shows whether changes in between are missing";
 const MOVED: &str =
@@ -53,15 +55,18 @@ pub(super) struct Histories<'a> {
     cleared: Option<String>,
     /// Names the connectors that [`Self::is_shared`] knows. A sink tells them from all others.
     pub(super) sender: Bytes,
-    /// The ids that the topics had lately, and when to ask again.
-    topic_ids: (BTreeMap<String, String>, Instant),
+    /// The ids that the topics had lately.
+    topic_ids: BTreeMap<String, String>,
+    check_at: Instant,
+    /// What comparisons have found for the rows with [`REUSED`].
+    verdicts: BTreeMap<String, Verdict>,
 }
 
 impl<'a> Histories<'a> {
     /// `origins` are those of the stored position.
     pub(super) fn new(task: &'a Task, config: &Checked, origins: Vec<String>) -> Self {
         let origins = BTreeSet::from_iter(origins);
-        let own = committed(task)
+        let own = committed(&task.worker)
             .into_iter()
             .filter(|(connector, row, _)| *connector == task.id.connector && origins.contains(origin_of(row)));
         let tables = own.filter_map(|(_, row, history)| {
@@ -71,11 +76,21 @@ impl<'a> Histories<'a> {
             };
             Some((row, (topic?, history)))
         });
-        let topic_ids = (BTreeMap::new(), Instant::now());
+
         let cleared = config.settings.optional("warnings.clear").map(str::to_owned);
         let sender =
             task.worker.topic(if task.worker.0.configs.is_in_memory() { &task.id.connector } else { "*" }).into();
-        Self { task, sender, tables: tables.collect(), origins, has_followed: false, cleared, topic_ids }
+        Self {
+            task,
+            sender,
+            tables: tables.collect(),
+            origins,
+            has_followed: false,
+            cleared,
+            topic_ids: BTreeMap::new(),
+            check_at: Instant::now(),
+            verdicts: BTreeMap::new(),
+        }
     }
 
     /// Takes the tables of a position, before its records are sent.
@@ -86,6 +101,15 @@ impl<'a> Histories<'a> {
         origins: Vec<String>,
     ) -> Result<()> {
         let origins = BTreeSet::from_iter(origins);
+        let ended =
+            Vec::from_iter(self.verdicts.iter().filter(|(_, it)| **it == Verdict::Equal).map(|(row, _)| row.clone()));
+        for row in ended {
+            self.verdicts.remove(&row);
+            if let Some((_, history)) = self.tables.get_mut(&row) {
+                history.warning.take_if(|why| why == REUSED);
+                store(self.task, transaction, &row, history).await?;
+            }
+        }
         if std::mem::replace(&mut self.has_followed, true) && origins == self.origins {
             return Ok(());
         }
@@ -105,7 +129,7 @@ impl<'a> Histories<'a> {
             } else if !self.origins.contains(origin) {
                 // The topics of a predecessor may get no record for a long time.
                 for (_, _, History { topic, .. }) in
-                    committed(self.task).iter().filter(|(_, row, _)| origin_of(row) == origin)
+                    committed(&self.task.worker).iter().filter(|(_, row, _)| origin_of(row) == origin)
                 {
                     self.begin(transaction, &format!("{origin}/{topic}"), topic).await?;
                 }
@@ -128,7 +152,8 @@ impl<'a> Histories<'a> {
         new: &[String],
     ) -> Result<()> {
         let Some(first) = new.first() else { return Ok(()) };
-        let mut known = BTreeSet::from_iter(committed(self.task).into_iter().map(|(.., history)| history.topic));
+        let mut known =
+            BTreeSet::from_iter(committed(&self.task.worker).into_iter().map(|(.., history)| history.topic));
         known.extend(["configs", "offsets", "status"].map(|table| self.task.worker.topic(table)));
         let routes = transforms.route_patterns();
         let mut count = 0;
@@ -167,7 +192,7 @@ impl<'a> Histories<'a> {
             return Ok(());
         }
         // The records may be those of the other tables that the group sends there.
-        let committed = committed(self.task);
+        let committed = committed(&self.task.worker);
         let all =
             committed.iter().map(|(_, row, it)| (row, it)).chain(self.tables.iter().map(|(row, (_, it))| (row, it)));
         let others = Vec::from_iter(all.filter(|(_, it)| it.topic == topic));
@@ -216,7 +241,7 @@ impl<'a> Histories<'a> {
             (_, None) => {
                 history.topic = topic.to_string();
                 history.topic_id = topic_id(self.task, topic).await?;
-                self.topic_ids.0.remove(&**topic);
+                self.topic_ids.remove(&**topic);
             }
             (true, _) => history.warning = Some(MOVED.to_owned()),
             (false, _) => return Ok(()),
@@ -237,39 +262,66 @@ impl<'a> Histories<'a> {
                 && (worker.0.configs.rows().bytes(&config_key(connector)).is_some()
                     || !own.contains(&origin_of(row)) && worker.0.offsets.rows().bytes(connector).is_some())
         };
-        own.len() > 1 || committed(self.task).iter().any(is_other)
+        own.len() > 1 || committed(&self.task.worker).iter().any(is_other)
     }
 
-    pub(super) async fn warnings(&mut self) -> Vec<String> {
+    /// See [`Source::judge`](crate::Source::judge). The next transaction stores the end of a suspicion.
+    pub(super) fn judge(&mut self, origin: &str, id: u64, verdict: Verdict) {
+        let is_reused = self.tables.get(origin).is_some_and(|(_, it)| it.warning.as_deref() == Some(REUSED));
+        if is_reused && id == self.suspicion_id() {
+            self.verdicts.insert(origin.to_owned(), verdict);
+        }
+    }
+
+    /// A connector that is created again has another one, so an old verdict does not count for it.
+    fn suspicion_id(&self) -> u64 {
+        let mut hasher = siphasher::sip::SipHasher13::new();
+        serde_json::json!(self.task.generation).to_string().hash(&mut hasher);
+        hasher.finish()
+    }
+
+    pub(super) async fn add_health(&mut self, health: &mut Health) {
         let begun = || self.tables.iter().filter(|(_, (_, history))| history.topic_id.is_some());
-        if self.topic_ids.1 <= Instant::now() && begun().next().is_some() {
+        if self.check_at <= Instant::now() && begun().next().is_some() {
             let admin = self.task.worker.client().admin();
             let topics = Vec::from_iter(begun().map(|(_, (it, _))| &**it));
             if let Ok(Ok(found)) = timeout(CHECK_INTERVAL, admin.describe_topics(topics)).await {
-                self.topic_ids
-                    .0
-                    .extend(found.into_values().flatten().map(|it| (it.name.to_string(), it.id.to_string())));
+                self.topic_ids.extend(found.into_values().flatten().map(|it| (it.name.to_string(), it.id.to_string())));
             }
-            self.topic_ids.1 = Instant::now() + CHECK_INTERVAL;
+            self.check_at = Instant::now() + CHECK_INTERVAL;
         }
-        let warnings = begun().filter_map(|(row, (topic, history))| {
+        for (row, (topic, history)) in begun() {
             let why = if **topic != history.topic {
                 format!("lacks the earlier rows, which went to {}", history.topic)
-            } else if self.topic_ids.0.get(&**topic).is_some_and(|id| Some(id) != history.topic_id.as_ref()) {
+            } else if self.topic_ids.get(&**topic).is_some_and(|id| Some(id) != history.topic_id.as_ref()) {
                 "was created again or restored, and may lack earlier rows".to_owned()
+            } else if history.warning.as_deref() == Some(REUSED) {
+                let verdict = self.verdicts.get(row).copied();
+                if verdict != Some(Verdict::Equal) {
+                    health.suspicions.push(Suspicion {
+                        topic: origin_of(row).to_owned(),
+                        id: self.suspicion_id(),
+                        description: format!("the topic {topic} {REUSED}"),
+                        is_confirmed: verdict.is_some(),
+                    });
+                }
+                continue;
+            } else if let Some(why) = &history.warning {
+                why.clone()
             } else {
-                history.warning.clone()?
+                continue;
             };
             let advice = match row.contains('/') {
-                true => "Send the missing records again, as snapshot.request does for the rows that the table still has",
+                true => {
+                    "Send the missing records again, as snapshot.request does for the rows that the table still has"
+                }
                 false => "To mend them, set snapshot.request to a new value, with snapshot.request.truncate=true",
             };
-            Some(format!(
-                "the topic {topic} {why}, so copies of {} may differ. {advice}. If they are right, set warnings.clear to a \
+            health.warnings.push(format!(
+"the topic {topic} {why}, so copies of {} may differ. {advice}. If they are right, set warnings.clear to a \
                  new value", origin_of(row)
-            ))
-        });
-        warnings.collect()
+            ));
+        }
     }
 
     /// The aborted records of a killed task do not count. Those that cannot be read do.
@@ -295,8 +347,8 @@ fn origin_of(row: &str) -> &str {
 }
 
 /// The histories of the group, with their connectors and the names of their rows.
-fn committed(task: &Task) -> Vec<(String, String, History)> {
-    let rows = task.worker.0.offsets.rows();
+fn committed(worker: &Worker) -> Vec<(String, String, History)> {
+    let rows = worker.0.offsets.rows();
     let history = |key: &str| {
         let (connector, row) = key.strip_prefix("histories/")?.split_once('/')?;
         Some((connector.to_owned(), row.to_owned(), rows.get(key)?))
@@ -304,10 +356,17 @@ fn committed(task: &Task) -> Vec<(String, String, History)> {
     rows.keys().filter_map(history).collect()
 }
 
-/// Each topic that a connector of the group has captured a table for, after the name of that connector.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(super) fn writers(task: &Task) -> Vec<(String, String)> {
-    committed(task).into_iter().map(|(connector, _, history)| (connector, history.topic)).collect()
+/// The group's sources that capture tables into the topics of a sink, by topic.
+pub(super) fn writers(worker: &Worker, sink: &Settings) -> BTreeMap<String, BTreeSet<String>> {
+    let mut writers = BTreeMap::<_, BTreeSet<_>>::new();
+    // A sink with a malformed pattern is refused.
+    let Ok(is_read) = topic_filter(sink) else { return writers };
+    for (connector, _, history) in committed(worker) {
+        if is_read(&history.topic) && worker.0.configs.rows().bytes(&config_key(&connector)).is_some() {
+            writers.entry(history.topic).or_default().insert(connector);
+        }
+    }
+    writers
 }
 
 async fn store(task: &Task, transaction: &mut Transaction<'_>, row: &str, history: &History) -> Result<()> {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::{Worker, cluster_error};
 use crate::{
-    Data, Error, Result, Schema, Type, Value,
+    Data, Error, Health, Result, Schema, Type, Value,
     data::{Converter, PerSchema, from_registry, header, pack_decimals, schema_from_json, schema_to_json},
 };
 
@@ -197,20 +197,18 @@ impl Keys {
         std::mem::take(&mut self.has_moved)
     }
 
-    pub(super) fn warning(&self, topic: &str, partitions: i32) -> Option<String> {
+    pub(super) fn add_health(&self, topic: &str, partitions: i32, health: &mut Health) {
         let first = self.stored.partitions;
         if self.has_moved {
-            Some(format!(
+            health.warnings.push(format!(
                 "the keys of {topic} have other fields or types than before, or another format, so their rows may \
                  have other partitions; a sink that was behind then may have old values, until a new snapshot"
-            ))
-        } else {
-            (first != partitions && !self.stored.forms.is_empty()).then(|| {
-                format!(
-                    "{topic} has {partitions} partitions, and its rows stay in the first {first}; when no reader is \
-                     behind, set topic.creation.default.partitions={partitions} to move them"
-                )
-            })
+            ));
+        } else if first != partitions && !self.stored.forms.is_empty() {
+            health.notes.push(format!(
+                "{topic} has {partitions} partitions, and its rows stay in the first {first}; when no reader is \
+                 behind, set topic.creation.default.partitions={partitions} to move them"
+            ));
         }
     }
 }

@@ -3,10 +3,10 @@
 //! Workers share nothing but three compacted topics and a consumer group; there is no leader. An operation writes to
 //! the configs topic and reads that back. The worker uses only the SDK and tokio's timers, so it runs in the simulator.
 
-mod batches;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod comparison;
 mod histories;
+mod holds;
 mod keys;
 mod members;
 mod output;
@@ -14,8 +14,8 @@ mod plan;
 mod setup;
 mod sink;
 mod source;
-mod starts;
 mod supervisor;
+mod suspicions;
 mod table;
 mod task;
 
@@ -42,7 +42,7 @@ pub use self::{
 };
 pub(crate) use self::{
     plan::{Connector, TaskId},
-    sink::{find_topics, group_of, run as run_sink},
+    sink::{Topics, group_of, run as run_sink, topic_filter},
     source::run as run_source,
     task::{Counters, Task, guarded},
 };
@@ -50,7 +50,7 @@ use self::{
     plan::{Definition, Generation, config_key, target_key},
     table::{Table, row},
 };
-use crate::{Config, Error, Result, connector::Direction};
+use crate::{Config, Error, Result, connector::Direction, trial::Age};
 
 /// An open transaction of a dead worker holds back readers of its topics for this long, unless the task moves sooner.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -165,8 +165,20 @@ impl Worker {
         }
         match config.get("worker").filter(|name| !name.is_empty()) {
             Some(name) if name != self.name() => self.setup().checked(config).err().unwrap_or_default(),
-            _ => self.setup().check(config).await,
+            _ => self.setup().check_with(config, self.age_of(config), &self.sources_of(config)).await,
         }
+    }
+
+    fn age_of(&self, config: &Config) -> Age {
+        let has_run = |name: &String| self.connector(name).is_some() || self.0.offsets.rows().bytes(name).is_some();
+        if config.get("name").is_some_and(has_run) { Age::MayHaveRun } else { Age::New }
+    }
+
+    /// The configurations of the group's sources that capture tables into the topics of a sink.
+    fn sources_of(&self, sink: &Config) -> Vec<Config> {
+        let Ok(sink) = self.setup().checked(sink) else { return Vec::new() };
+        let names = BTreeSet::from_iter(histories::writers(self, &sink.settings).into_values().flatten());
+        names.iter().filter_map(|name| self.connector(name)).map(|source| source.config).collect()
     }
 
     /// Creates or changes a connector. Call [`Worker::validate`] first, which also asks the other system.
@@ -237,6 +249,8 @@ impl Worker {
                 worker,
                 trace: None,
                 warnings: Vec::new(),
+                notes: Vec::new(),
+                suspicions: BTreeMap::new(),
                 progress: None,
                 verification: None,
                 topics: BTreeSet::new(),
@@ -263,7 +277,7 @@ impl Worker {
                         return Err(Error::retriable("the connector's consumer group still has members"));
                     }
                     Err(error) if error.kind() != ErrorKind::NotFound => return Err(cluster_error(error)),
-                    Ok(()) | Err(_) => starts::forget(self, &connector.name).await?,
+                    Ok(()) | Err(_) => sink::starts::forget(self, &connector.name).await?,
                 },
             }
             guarded(&checked.settings, (checked.plugin.reset)(&checked.settings)).await

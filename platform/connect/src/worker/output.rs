@@ -1,15 +1,16 @@
 //! The way of a source's records into their topics: transforms, converters, new topics and dead letters.
 //!
 //! Invariant: each record is sent, dropped by a transform or becomes a dead letter in the caller's transaction.
+//! Otherwise the caller gets a refusal, and aborts.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use kauri_client::{NewRecord, NewTopic, Transaction};
+use kauri_client::{NewRecord, NewTopic, Transaction, is_topic_name_character};
 
 use super::{RECORD_BYTES_MAX, Task, cluster_error, ensure_topic, histories::Histories, keys::Keys, task::printable};
 use crate::{
-    Error, Placement, Record, Result, Source,
+    Error, Health, Placement, Record, Result, Source, Value, Verdict,
     config::{Checked, DEAD_LETTER_TOPIC},
     data::{Budget, header},
 };
@@ -31,7 +32,58 @@ struct Topic {
     partitions: i32,
     /// Its `max.message.bytes`, as of the last record that was larger.
     bytes_max: usize,
+    is_compacted: bool,
     keys: Keys,
+}
+
+/// A record after the transforms and the converters.
+struct Encoded {
+    topic: Arc<str>,
+    key: Option<Bytes>,
+    value: Option<Bytes>,
+    timestamp: Option<i64>,
+    headers: Vec<(String, Option<Bytes>)>,
+    placement: Placement,
+    /// That of its key, unless the SDK may choose.
+    partition: Option<i32>,
+}
+
+/// Why a record cannot be encoded.
+enum Obstacle {
+    /// The record is at fault, and may become a dead letter.
+    Record(String),
+    /// Its topic cannot be created, or the registry does not take its schema.
+    Topic(Error),
+}
+
+/// A record that can neither be sent nor become a dead letter.
+pub(super) struct Refusal {
+    /// Before transforms.
+    pub(super) topic: Arc<str>,
+    pub(super) reason: String,
+    /// Kept only if its table is [watched](super::holds).
+    pub(super) record: Option<Record>,
+}
+
+impl Topic {
+    /// Fails for a record that the broker would refuse, which would abort the records of all tables.
+    fn check(&self, Encoded { topic: name, key, value, headers, .. }: &Encoded) -> Result<(), String> {
+        let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+        let header_bytes = headers.iter().map(|(name, value)| 10 + name.len() + length(value));
+        let bytes = FRAMING_BYTES + length(key) + length(value) + header_bytes.sum::<usize>();
+        if bytes > RECORD_BYTES_MAX {
+            let advice = "leave its large column out with column.exclude.list";
+            Err(format!("it has {bytes} bytes, and no record has more than {RECORD_BYTES_MAX}: {advice}"))
+        } else if bytes > self.bytes_max {
+            let advice = format!("run `kauri topic configure {name} --set max.message.bytes={bytes}`");
+            Err(format!("it has {bytes} bytes, and its topic takes {}: {advice}", self.bytes_max))
+        } else if self.is_compacted && key.is_none() {
+            let advice = format!("run `kauri topic configure {name} --set cleanup.policy=delete`");
+            Err(format!("it has no key, and its topic is compacted: {advice}"))
+        } else {
+            Ok(())
+        }
+    }
 }
 
 impl<'a> Output<'a> {
@@ -43,10 +95,16 @@ impl<'a> Output<'a> {
         Ok(Self { task, config, topics: BTreeMap::new(), histories })
     }
 
-    pub(super) async fn warnings(&mut self) -> Vec<String> {
-        let mut warnings = self.histories.warnings().await;
-        warnings.extend(self.topics.iter().flat_map(|(name, topic)| topic.keys.warning(name, topic.partitions)));
-        warnings
+    pub(super) async fn add_health(&mut self, health: &mut Health) {
+        self.histories.add_health(health).await;
+        for (name, topic) in &self.topics {
+            topic.keys.add_health(name, topic.partitions, health);
+        }
+    }
+
+    /// See [`Source::judge`].
+    pub(super) fn judge(&mut self, origin: &str, id: u64, verdict: Verdict) {
+        self.histories.judge(origin, id, verdict);
     }
 
     /// See [`Histories::follow`].
@@ -58,95 +116,122 @@ impl<'a> Output<'a> {
         self.histories.follow(transaction, &self.config.transforms, S::table_topics(position)).await
     }
 
-    /// Waits while the send buffer is full, and returns how many records it has sent.
-    pub(super) async fn send(&mut self, transaction: &mut Transaction<'_>, records: Vec<Record>) -> Result<usize> {
+    /// Waits while the send buffer is full, and returns how many records it has sent. After a refusal, neither the
+    /// transaction nor this output can be used again.
+    pub(super) async fn send(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        records: Vec<Record>,
+    ) -> Result<Result<usize, Refusal>> {
         let mut count = 0;
         for record in records {
             let topic = Arc::clone(&record.topic);
             let key = self.config.dead_letters().map(|_| record.key.value.clone());
-            let is_change = record.is_change();
-            let reason = match self.config.transforms.apply(record, None, &mut Budget::default()) {
-                Ok(None) => continue,
-                Ok(Some(mut record)) => {
-                    if !self.topics.contains_key(&record.topic) {
-                        self.open(&record.topic).await?;
-                    }
-                    if is_change {
-                        self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
-                        record.headers.push((header::SENDER.to_owned(), Some(self.histories.sender.clone())));
-                    }
-                    let name = Arc::clone(&record.topic);
-                    let is_truncation = record.placement == Placement::All;
-                    let row = self.histories.prepare(transaction, &topic, &name).await?;
-                    let reason = self.send_one(transaction, record).await?.err();
-                    if reason.is_none() {
-                        let keys = &mut self.topics.get_mut(&name).expect("the topic was opened").keys;
-                        self.histories.sent(transaction, &row, is_truncation, || keys.take_move()).await?;
-                    }
-                    reason
+            let copy = self.task.holds.is_watched(&topic).then(|| record.clone());
+            let reason = match (self.encode(record).await, key) {
+                (Ok(None), _) => continue,
+                (Ok(Some(encoded)), _) => {
+                    self.send_one(transaction, &topic, encoded).await?;
+                    count += 1;
+                    continue;
                 }
-                Err(reason) => Some(reason),
+                (Err(Obstacle::Record(reason)), Some(key)) => {
+                    self.send_dead_letter(transaction, &topic, &key, &reason).await?;
+                    continue;
+                }
+                (Err(Obstacle::Record(reason)), None) => {
+                    let advice = format!("remove the cause, or set errors.tolerance=all and {DEAD_LETTER_TOPIC}");
+                    format!("a record for {topic} is rejected: {reason}; {advice}")
+                }
+                (Err(Obstacle::Topic(error)), _) if error.is_retriable() => return Err(error),
+                (Err(Obstacle::Topic(error)), _) => error.to_string(),
             };
-            let Some(reason) = reason else {
-                count += 1;
-                continue;
-            };
-            let Some((dead_letters, key)) = self.config.dead_letters().zip(key) else {
-                return Err(Error::fatal(format!(
-                    "a record for {topic} is rejected: {reason}; remove the cause, or set errors.tolerance=all and \
-                     {DEAD_LETTER_TOPIC}"
-                )));
-            };
-            // The value may be too large, or have what a transform should have hidden.
-            let mut json = Vec::new();
-            key.write_json(&mut json);
-            json.truncate(LETTER_KEY_BYTES_MAX);
-            let name = &self.task.id.connector;
-            let reason = printable(&self.config.settings, &reason);
-            let letter = NewRecord::new("").key(json).header("__connect.errors.topic", &*topic);
-            let letter = letter.header("__connect.errors.connector.name", name);
-            let letter = letter.header("__connect.errors.exception.message", &reason);
-            transaction.send(dead_letters, letter).await.map_err(cluster_error)?;
-            self.task.count(|counters| counters.dead_letters += 1);
+            return Ok(Err(Refusal { topic, reason, record: copy }));
         }
-        Ok(count)
+        Ok(Ok(count))
     }
 
-    /// The inner error says why the record cannot be written.
-    async fn send_one(&mut self, transaction: &mut Transaction<'_>, record: Record) -> Result<Result<(), String>> {
-        let Record { topic: name, key, value, timestamp, mut headers, placement, .. } = record;
+    /// Whether a record that was refused could be sent now.
+    pub(super) async fn would_take(&mut self, record: Record) -> bool {
+        match self.encode(record).await {
+            Ok(_) => true,
+            Err(Obstacle::Record(_)) => self.config.dead_letters().is_some(),
+            Err(Obstacle::Topic(_)) => false,
+        }
+    }
+
+    async fn send_dead_letter(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        topic: &str,
+        key: &Value,
+        reason: &str,
+    ) -> Result<()> {
+        let dead_letters = self.config.dead_letters().expect("a key is kept only for dead letters");
+        // The value may be too large, or have what a transform should have hidden.
+        let mut json = Vec::new();
+        key.write_json(&mut json);
+        json.truncate(LETTER_KEY_BYTES_MAX);
+        let reason = printable(&self.config.settings, reason);
+        let letter = NewRecord::new("").key(json).header("__connect.errors.topic", topic);
+        let letter = letter.header("__connect.errors.connector.name", &self.task.id.connector);
+        let letter = letter.header("__connect.errors.exception.message", &reason);
+        transaction.send(dead_letters, letter).await.map_err(cluster_error)?;
+        self.task.count(|counters| counters.dead_letters += 1);
+        Ok(())
+    }
+
+    /// Does all that can refuse a record. `None` if a transform drops it.
+    async fn encode(&mut self, record: Record) -> Result<Option<Encoded>, Obstacle> {
+        let origin = record.is_event().then(|| Arc::clone(&record.topic));
+        let transformed =
+            self.config.transforms.apply(record, None, &mut Budget::default()).map_err(Obstacle::Record)?;
+        let Some(Record { topic: name, key, value, timestamp, mut headers, placement, .. }) = transformed else {
+            return Ok(None);
+        };
+        if !self.topics.contains_key(&name) {
+            // An outbox takes the name from a column.
+            if name.is_empty() || !name.chars().all(is_topic_name_character) {
+                return Err(Obstacle::Record(
+                    "its topic's name must have only letters, digits, `.`, `_` and `-`".to_owned(),
+                ));
+            }
+            self.open(&name).await.map_err(Obstacle::Topic)?;
+        }
+        let topic = self.topics.get_mut(&name).expect("the topic was opened");
+        if let Some(origin) = origin {
+            topic.keys.add_origin(&origin);
+            headers.push((header::SENDER.to_owned(), Some(self.histories.sender.clone())));
+        }
+        let Checked { keys, values, .. } = &mut *self.config;
+        keys.prepare_write(&name, &key, placement).await.map_err(Obstacle::Topic)?;
+        values.prepare_write(&name, &value, placement).await.map_err(Obstacle::Topic)?;
+        let (key, partition) =
+            topic.keys.encode(key, keys).map_err(|why| Obstacle::Record(format!("key.converter: {why}")))?;
+        let value = values.encode(value).map_err(|why| Obstacle::Record(format!("value.converter: {why}")))?;
+        let encoded = Encoded { topic: name, key, value, timestamp, headers, placement, partition };
+        // The limits are unknown at first, and an operator may have raised them since.
+        if topic.check(&encoded).is_err() {
+            // A login that may not read the configuration learns of them from the broker's refusal.
+            let config = self.task.worker.client().admin().topic_config(&encoded.topic).await.unwrap_or_default();
+            let setting = |name| config.get(name).and_then(|entry| entry.value.as_deref());
+            let limit = setting("max.message.bytes").and_then(|text| text.parse().ok());
+            topic.bytes_max = limit.unwrap_or(RECORD_BYTES_MAX).min(RECORD_BYTES_MAX);
+            topic.is_compacted = setting("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
+            topic.check(&encoded).map_err(Obstacle::Record)?;
+        }
+        Ok(Some(encoded))
+    }
+
+    /// `origin` is the record's topic before transforms.
+    async fn send_one(&mut self, transaction: &mut Transaction<'_>, origin: &str, encoded: Encoded) -> Result<()> {
+        let Encoded { topic: name, key, value, timestamp, mut headers, placement, partition } = encoded;
         let topic = self.topics.get_mut(&name).expect("the topic was opened");
         let worker = &self.task.worker;
-        self.config.keys.prepare_write(&name, &key, placement).await?;
-        self.config.values.prepare_write(&name, &value, placement).await?;
-        let (key, partition) = match topic.keys.encode(key, &mut self.config.keys) {
-            Ok(encoded) => encoded,
-            Err(why) => return Ok(Err(format!("key.converter: {why}"))),
-        };
-        let value = match self.config.values.encode(value) {
-            Ok(value) => value,
-            Err(why) => return Ok(Err(format!("value.converter: {why}"))),
-        };
+        let row = self.histories.prepare(transaction, origin, &name).await?;
         if let Some((key, json)) = topic.keys.take_change() {
             let record = NewRecord::new(json).key(key).partition(0);
             transaction.send(&worker.topic("offsets"), record).await.map_err(cluster_error)?;
-        }
-
-        let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let header_bytes = headers.iter().map(|(name, value)| 10 + name.len() + length(value));
-        let bytes = FRAMING_BYTES + length(&key) + length(&value) + header_bytes.sum::<usize>();
-        if bytes > topic.bytes_max {
-            // A login that may not read the configuration learns of the limit from the broker's refusal.
-            let config = worker.client().admin().topic_config(&name).await.unwrap_or_default();
-            let limit = config.get("max.message.bytes").and_then(|entry| entry.value.as_ref()?.parse().ok());
-            topic.bytes_max = limit.unwrap_or(RECORD_BYTES_MAX).min(RECORD_BYTES_MAX);
-        }
-        if bytes > RECORD_BYTES_MAX {
-            let advice = "leave its large column out with column.exclude.list";
-            return Ok(Err(format!("it has {bytes} bytes, and no record has more than {RECORD_BYTES_MAX}: {advice}")));
-        } else if bytes > topic.bytes_max {
-            let advice = format!("run `kauri topic configure {name} --set max.message.bytes={bytes}`");
-            return Ok(Err(format!("it has {bytes} bytes, and its topic takes {}: {advice}", topic.bytes_max)));
         }
 
         let partitions = match (placement, partition) {
@@ -170,7 +255,7 @@ impl<'a> Output<'a> {
             new = headers.iter().fold(new, |new, (name, value)| new.header(name, value.as_ref()));
             transaction.send(&name, new).await.map_err(cluster_error)?;
         }
-        Ok(Ok(()))
+        self.histories.sent(transaction, &row, placement == Placement::All, || topic.keys.take_move()).await
     }
 
     /// Creates the topic if it is missing.
@@ -189,8 +274,10 @@ impl<'a> Output<'a> {
         let keys =
             Keys::load(&self.task.worker, &self.task.id.connector, &described, partitions, &mut self.config.keys)
                 .await?;
-        self.topics
-            .insert(Arc::clone(name), Topic { partitions: described.partitions.len() as i32, bytes_max: 0, keys });
+        self.topics.insert(
+            Arc::clone(name),
+            Topic { partitions: described.partitions.len() as i32, bytes_max: 0, is_compacted: false, keys },
+        );
         Ok(())
     }
 }

@@ -4,8 +4,15 @@ use std::path::Path;
 
 use kauri_client::Builder;
 
-use super::Worker;
-use crate::{Config, Connectors, Error, Result, access::Access, config::Checked, error::join};
+use super::{Worker, guarded};
+use crate::{
+    Config, Connectors, Error, Result,
+    access::Access,
+    config::Checked,
+    connector::Direction,
+    error::join,
+    trial::{self, Age},
+};
 
 /// Prepares a [`Worker`]. [`main`](crate::main) does this from the command line.
 #[derive(Clone, Debug)]
@@ -30,15 +37,34 @@ impl Setup {
 
     /// Returns the mistakes in a configuration, asking the other system too. If that is down, the error is retriable.
     pub async fn check(&self, config: &Config) -> Vec<Error> {
-        match self.checked(config) {
-            Ok(checked) => checked.check().await.err().into_iter().collect(),
-            Err(errors) => errors,
-        }
+        self.check_with(config, Age::New, &[]).await
+    }
+
+    /// As [`Setup::check`]. A sink is also tried on the records of those `others` that are sources.
+    pub(crate) async fn check_with(&self, config: &Config, age: Age, others: &[Config]) -> Vec<Error> {
+        let mut checked = match self.checked(config) {
+            Ok(checked) => checked,
+            Err(errors) => return errors,
+        };
+        let settings = checked.settings.clone();
+        let check = async {
+            checked.check().await?;
+            if checked.plugin.direction == Direction::Source {
+                return guarded(&settings, trial::try_source(&mut checked, age)).await;
+            }
+            for other in others {
+                if let Ok(mut source) = self.checked(other) {
+                    guarded(&settings, trial::try_sink(&mut checked, &mut source, age)).await?;
+                }
+            }
+            Ok(())
+        };
+        check.await.err().into_iter().collect()
     }
 
     /// Names the settings of a valid configuration that have no effect, such as those that tune Java.
     pub fn warnings(&self, config: &Config) -> Vec<String> {
-        self.checked(config).map(|checked| checked.translation.warnings).unwrap_or_default()
+        self.checked(config).map(|checked| checked.warnings(config)).unwrap_or_default()
     }
 
     /// Fails if one of the `others` has the same [resource](crate::Source::resource) as this connector.

@@ -18,7 +18,9 @@ use tokio::{
 
 use super::{
     Worker,
+    holds::Holds,
     plan::{Generation, TaskId},
+    suspicions,
 };
 use crate::{Config, Error, Health, Result, Settings};
 
@@ -59,12 +61,17 @@ pub struct Status {
     pub trace: Option<String>,
     /// See [`Health::warnings`].
     pub warnings: Vec<String>,
+    /// See [`Health::notes`].
+    #[serde(default)]
+    pub notes: Vec<String>,
     /// See [`Health::progress`].
     pub progress: Option<String>,
-    /// For the first task of a SQL sink: which of its tables were compared with their sources.
+    /// For the first task of a sink that keeps a copy: which of its tables were compared with their sources.
     pub verification: Option<String>,
     /// The topics that it has written or read since it was started.
     pub topics: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) suspicions: suspicions::Ids,
     pub(super) generation: Generation,
 }
 
@@ -84,15 +91,19 @@ struct Report {
     failure: Option<Error>,
     /// Retriable failures since the last progress.
     retries: u32,
-    /// Fatal failures in a row, and the time of the last. Progress does not end the row: a snapshot that fails near its
+    /// Fatal failures in a row. Progress does not end the row: a snapshot that fails near its
     /// end would otherwise repeat its records without a pause.
-    restarts: (u32, Option<Instant>),
+    restarts: u32,
+    restarted_at: Option<Instant>,
     /// Set if the connector was opened after the last failure.
     opened_at: Option<Instant>,
     health: Health,
     health_at: Option<Instant>,
-    /// [`Status::verification`], and the warnings of that comparison.
-    verification: (Option<String>, Vec<String>),
+    verification: Option<String>,
+    /// The warnings of the comparisons.
+    differences: Vec<String>,
+    /// Notes about the settings that have no effect.
+    unused_settings: Vec<String>,
     topics: BTreeSet<String>,
     counters: Counters,
 }
@@ -106,6 +117,7 @@ pub(crate) struct Task {
     config: Option<Config>,
     is_stopping: watch::Sender<bool>,
     report: Mutex<Report>,
+    pub(super) holds: Holds,
 }
 
 impl Task {
@@ -117,6 +129,7 @@ impl Task {
             config,
             is_stopping: watch::Sender::new(false),
             report: Mutex::default(),
+            holds: Holds::default(),
         })
     }
 
@@ -125,6 +138,7 @@ impl Task {
         let Some(config) = &self.config else { return self.stopping().await };
         for warning in self.worker.setup().warnings(config) {
             tracing::warn!(task = %self.id, "{warning}");
+            self.report().unused_settings.push(warning);
         }
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         let comparison = super::comparison::run(self, config);
@@ -182,10 +196,10 @@ impl Task {
                 doubled(report.retries, 100, 5000).max(*after)
             }
             Error::Fatal { .. } => {
-                let (count, last) = report.restarts;
-                let count = if last.is_some_and(|last| last.elapsed() < FORGET_AFTER) { count + 1 } else { 1 };
-                report.restarts = (count, Some(Instant::now()));
-                doubled(count, 1000, 60_000)
+                let is_recent = report.restarted_at.is_some_and(|at| at.elapsed() < FORGET_AFTER);
+                report.restarts = if is_recent { report.restarts + 1 } else { 1 };
+                report.restarted_at = Some(Instant::now());
+                doubled(report.restarts, 1000, 60_000)
             }
         };
         if error.is_retriable() {
@@ -219,7 +233,11 @@ impl Task {
 
     /// Replaces what is known of the parts of the task, and logs what is new.
     pub(super) fn set_health(&self, settings: &Settings, mut health: Health) {
-        for sentences in [&mut health.failures, &mut health.warnings] {
+        for suspicion in &health.suspicions {
+            let sentences = if suspicion.is_confirmed { &mut health.warnings } else { &mut health.notes };
+            sentences.push(suspicions::sentence(suspicion));
+        }
+        for sentences in [&mut health.failures, &mut health.warnings, &mut health.notes] {
             let more = sentences.len().saturating_sub(SENTENCES_MAX);
             *sentences = sentences.iter().take(SENTENCES_MAX).map(|it| printable(settings, it)).collect();
             sentences.extend((more > 0).then(|| format!("and {more} more")));
@@ -234,18 +252,27 @@ impl Task {
         for warning in report.health.warnings.iter().filter(|it| !old.warnings.contains(it)) {
             tracing::warn!(task = %self.id, "{warning}");
         }
+        for note in report.health.notes.iter().filter(|it| !old.notes.contains(it)) {
+            tracing::info!(task = %self.id, "{note}");
+        }
         if old.failures != report.health.failures {
             self.worker.report_soon();
         }
     }
 
     #[cfg(any(feature = "postgres", feature = "mysql"))]
-    pub(super) fn set_verification(&self, summary: String, warnings: Vec<String>) {
+    pub(super) fn set_verification(&self, summary: String) {
+        self.report().verification = Some(summary);
+    }
+
+    /// Replaces the warnings of the comparisons.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(super) fn set_differences(&self, warnings: Vec<String>) {
         let mut report = self.report();
-        for warning in warnings.iter().filter(|it| !report.verification.1.contains(it)) {
+        for warning in warnings.iter().filter(|it| !report.differences.contains(it)) {
             tracing::warn!(task = %self.id, "{warning}");
         }
-        report.verification = (Some(summary), warnings);
+        report.differences = warnings;
     }
 
     pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
@@ -277,9 +304,13 @@ impl Task {
             _ if !report.health.failures.is_empty() => State::Failed,
             Some(Error::Retriable { .. }) | None => State::Running,
         };
-        let Health { failures, mut warnings, progress, .. } = report.health.clone();
-        let (verification, differences) = report.verification.clone();
-        warnings.extend(differences);
+        let Health { failures, mut warnings, mut notes, progress, .. } = report.health.clone();
+        warnings.extend(report.differences.iter().cloned());
+        notes.extend(report.unused_settings.iter().cloned());
+        let mut suspicions = suspicions::Ids::new();
+        for suspicion in &report.health.suspicions {
+            suspicions.entry(suspicion.topic.clone()).or_default().insert(suspicion.id);
+        }
         let failures = Vec::from_iter(report.failure.iter().map(Error::to_string).chain(failures));
         let worker = Some(self.worker.name().to_owned());
         let trace = (!failures.is_empty()).then(|| failures.join("\n"));
@@ -288,8 +319,10 @@ impl Task {
             worker,
             trace,
             warnings,
+            notes,
             progress,
-            verification,
+            suspicions,
+            verification: report.verification.clone(),
             topics: report.topics.clone(),
             generation: self.generation,
         }
@@ -305,7 +338,7 @@ impl Task {
 }
 
 /// Runs a connector's code. A panic becomes an error, and an error loses its secrets.
-pub(crate) async fn guarded(settings: &Settings, work: impl Future<Output = Result<()>>) -> Result<()> {
+pub(crate) async fn guarded<T>(settings: &Settings, work: impl Future<Output = Result<T>>) -> Result<T> {
     let result = AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         Err(Error::fatal(format!("the connector panicked: {}", message.unwrap_or("without a message"))))

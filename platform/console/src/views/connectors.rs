@@ -327,6 +327,7 @@ fn page(it: &Summary, may_change: bool) -> Page {
                     td.wrap { bdi { (task.worker.as_deref().unwrap_or("none")) } }
                     td.wrap {
                         @if let Some(progress) = &task.progress { p { (progress) } }
+                        @for note in &task.notes { p { "Note: " (note) } }
                         @if let Some(result) = &task.verification { p { "Comparison with the source: " (result) } }
                     }
                 }

@@ -78,6 +78,11 @@ impl TableName {
         Self { schema: schema.to_owned(), table: table.to_owned() }
     }
 
+    /// Reads `schema.table`. A name with more dots is split as `tables` does it.
+    fn parse(text: &str) -> Option<Self> {
+        text.split_once('.').map(|(schema, table)| Self::new(schema, table))
+    }
+
     fn topic(&self, prefix: &str) -> String {
         format!("{prefix}.{self}").replace(|character| !is_topic_name_character(character), "_")
     }
@@ -100,13 +105,17 @@ impl Server {
         let url = Url::parse(settings.text("url")).map_err(|_| malformed())?;
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let user = decode(url.username());
-        let database = decode(url.path().trim_start_matches('/'));
+        let database = match decode(url.path().trim_start_matches('/')) {
+            // As in all of PostgreSQL's clients. MySQL needs no database.
+            name if name.is_empty() && url.scheme() != "mysql" => user.clone(),
+            name => name,
+        };
         let host = match url.host().ok_or_else(malformed)? {
             Host::Ipv6(address) => address.to_string(),
             host => host.to_string(),
         };
         let in_url = url.query().map(|query| query.strip_prefix("sslmode=").filter(|mode| SSL_MODES.contains(mode)));
-        if user.is_empty() || database.is_empty() && url.scheme() != "mysql" || in_url == Some(None) {
+        if user.is_empty() || in_url == Some(None) {
             return Err(malformed());
         }
 

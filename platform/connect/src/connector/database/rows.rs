@@ -6,16 +6,25 @@ use std::time::Duration;
 
 use futures_util::{TryStreamExt, stream::BoxStream};
 
-use super::{STATEMENT_TIMEOUT, TableName, quoted, sink::Parameter, within};
-use crate::{Field, Result, Value};
+use super::{
+    STATEMENT_TIMEOUT, TableName, quoted,
+    sink::{ColumnType, Parameter},
+    within,
+};
+use crate::{Columns, Field, Result, Value};
 
 /// The rows of the first chunk of a table, and the limits of any.
 const FIRST_ROWS: usize = 64;
 const ROWS_MAX: usize = 4096;
 const BYTES_MAX: usize = 2 << 20;
+/// The keys of one query.
+const LOOKUP_KEYS: usize = 256;
+/// The server ends a query that waits longer for a lock, so that the connection can go on with the next table.
+const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) trait Rows: Send + Sized + 'static {
     const QUOTE: char;
+    const IS_MYSQL: bool = Self::QUOTE == '`';
     /// How the values of a column are read.
     type Kind: Send + Sync;
 
@@ -102,6 +111,87 @@ impl Cursor {
         self.after = rows.last().map_or_else(|| std::mem::take(&mut self.after), |last| last.key.clone());
         Ok(rows)
     }
+}
+
+/// Reads one table after the other, for either side of a comparison. Its methods are those of a
+/// [`TableReader`](crate::TableReader).
+pub(super) struct Scanner<R: Rows> {
+    rows: R,
+    /// That of the selected table.
+    shape: Option<Shape<R>>,
+    cursor: Cursor,
+}
+
+impl<R: Rows> Scanner<R> {
+    pub(super) async fn new(mut rows: R) -> Result<Self> {
+        rows.limit_lock_waits(LOCK_WAIT).await?;
+        Ok(Self { rows, shape: None, cursor: Cursor::new(Vec::new()) })
+    }
+
+    pub(super) fn rows(&mut self) -> &mut R {
+        &mut self.rows
+    }
+
+    pub(super) async fn select(&mut self, name: &TableName) -> Result<Columns> {
+        let shape = self.shape.insert(self.rows.shape(name).await?);
+        self.cursor = Cursor::new(Vec::new());
+        let key = if shape.has_order { shape.key.clone() } else { Vec::new() };
+        Ok(Columns { fields: shape.fields.clone(), key })
+    }
+
+    pub(super) async fn next_rows(&mut self) -> Result<Vec<Vec<Value>>> {
+        if self.cursor.is_done {
+            return Ok(Vec::new());
+        }
+        let rows = self.cursor.next(&mut self.rows, self.shape.as_ref().expect("a table is selected")).await?;
+        Ok(rows.into_iter().map(|row| row.values).collect())
+    }
+
+    pub(super) async fn look_up(&mut self, fields: &[Field], keys: &[Vec<Value>]) -> Result<Vec<Vec<Value>>> {
+        let all = &self.shape.as_ref().expect("a table is selected").fields;
+        let own =
+            Vec::from_iter(fields.iter().map(|it| &all[position_of(all, &it.name).expect("both sides have the key")]));
+        let names = Vec::from_iter(own.iter().map(|it| quoted(&it.name, R::QUOTE))).join(", ");
+        let kinds = Vec::from_iter(own.iter().map(|it| ColumnType::of(&it.schema).kind()));
+        let literals = |key: &Vec<Value>| {
+            // A value that has no form for this column equals none of its keys.
+            let parameter =
+                |at: usize| Parameter::new(&key[at], Some(&fields[at].schema), &kinds[at]).unwrap_or(Parameter::Null);
+            Vec::from_iter((0..key.len()).map(|at| R::literal(&parameter(at)))).join(", ")
+        };
+        let mut rows = Vec::new();
+        for keys in keys.chunks(LOOKUP_KEYS) {
+            let rest = format!(" AND ({names}) IN (({}))", Vec::from_iter(keys.iter().map(literals)).join("), ("));
+            self.read(&rest, &mut |row| rows.push(row)).await?;
+        }
+        Ok(rows)
+    }
+
+    pub(super) async fn read_all(&mut self, limit: usize, each: &mut (dyn FnMut(Vec<Value>) + Send)) -> Result<()> {
+        self.read(&format!(" LIMIT {}", i64::try_from(limit).unwrap_or(i64::MAX)), each).await
+    }
+
+    /// Whether some row has a value in this column, or without a column, whether there is a row.
+    pub(super) async fn has_value(&mut self, column: Option<&str>) -> Result<bool> {
+        let condition = column.map(|name| format!(" AND {} IS NOT NULL", quoted(name, R::QUOTE))).unwrap_or_default();
+        let mut is_found = false;
+        self.read(&format!("{condition} LIMIT 1"), &mut |_| is_found = true).await?;
+        Ok(is_found)
+    }
+
+    async fn read(&mut self, rest: &str, each: &mut (dyn FnMut(Vec<Value>) + Send)) -> Result<()> {
+        let mut rows = self.rows.select(self.shape.as_ref().expect("a table is selected"), rest).await?;
+        while let Some(row) = within(STATEMENT_TIMEOUT, "a row", rows.try_next()).await? {
+            each(row.values);
+        }
+        Ok(())
+    }
+}
+
+/// Finds a column as the sink does: by its exact name, or else in any case.
+pub(super) fn position_of(fields: &[Field], name: &str) -> Option<usize> {
+    let exact = fields.iter().position(|field| *field.name == *name);
+    exact.or_else(|| fields.iter().position(|field| field.name.eq_ignore_ascii_case(name)))
 }
 
 /// The memory that a row takes in a record.

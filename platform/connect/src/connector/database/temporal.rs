@@ -53,3 +53,24 @@ pub(super) fn zoned_timestamp(micros: i64, digits: u8) -> Value {
     let time = time_text(micros.rem_euclid(DAY_MICROS), digits);
     Value::String(format!("{sign}{:04}-{month:02}-{day:02}T{time}Z", year.abs()))
 }
+
+/// The microseconds of `P1Y2M3DT4H5M6.5S`. As in Debezium, a month has a twelfth of 365.25 days.
+pub(super) fn duration(text: &str) -> Option<i64> {
+    const MONTH: i64 = 1461 * DAY_MICROS / 48;
+    let (date, clock) = text.strip_prefix('P').map(|text| text.split_once('T').unwrap_or((text, "")))?;
+    let units = [
+        [('Y', 12 * MONTH), ('M', MONTH), ('D', DAY_MICROS)],
+        [('H', 3600 * SECOND_MICROS), ('M', 60 * SECOND_MICROS), ('S', SECOND_MICROS)],
+    ];
+    let mut micros = 0_i64;
+    for (mut rest, units) in [date, clock].into_iter().zip(units) {
+        for (letter, unit) in units {
+            if let Some((number, after)) = rest.split_once(letter) {
+                let millionths = i128::try_from(crate::data::unscale(number, 6)?).ok()?;
+                micros = micros.checked_add((millionths * i128::from(unit) / 1_000_000).try_into().ok()?)?;
+                rest = after;
+            }
+        }
+    }
+    Some(micros)
+}

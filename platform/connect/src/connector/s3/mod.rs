@@ -15,7 +15,7 @@ use object_store::{
 };
 use serde::Serialize;
 
-use crate::{Class, Error, Partition, Record, Result, Setting, Settings, Sink, Value, Written, calendar};
+use crate::{Class, Error, Partition, Record, Result, Review, Setting, Settings, Sink, Value, Written, calendar};
 
 const DAY_MILLIS: i64 = 86_400_000;
 /// An empty object that shows whether the store refuses to replace objects. Query engines skip names with `_`.
@@ -33,6 +33,8 @@ pub(crate) struct S3Sink {
     is_compressed: bool,
     /// The last object of each partition, until its review.
     objects: BTreeMap<Partition, Path>,
+    /// By topic.
+    schemas: BTreeMap<String, parquet::Schemas>,
 }
 
 /// One line of JSON. Parquet has the same columns.
@@ -63,7 +65,7 @@ impl Sink for S3Sink {
                 "JSON lines, JSON lines with only the values, or Parquet with Snappy. Parquet rejects values without a schema.",
             )
             .default("json"),
-            Setting::choice("compression", &["gzip", "none"], "That of JSON lines.").default("gzip"),
+            Setting::choice("compression", &["gzip", "none"], "That of JSON lines.").default("gzip").only_with("format", &["json", "json-values"]),
             Setting::choice(
                 "layout",
                 &["dated", "partitioned"],
@@ -73,6 +75,8 @@ impl Sink for S3Sink {
         ],
         defaults: &[("batch.size", "100000"), ("batch.bytes", "8388608"), ("linger.ms", "60000")],
     };
+
+    const USES_TOPIC: bool = false;
 
     async fn check(settings: &Settings) -> Result<()> {
         let sink = Self::new(settings)?;
@@ -109,7 +113,8 @@ impl Sink for S3Sink {
         let records =
             &records[..records.iter().take_while(|record| !self.is_dated || day_of(record) <= day_of(first)).count()];
         let (extension, (bytes, count)) = if self.is_parquet {
-            match parquet::encode(partition.index, records) {
+            let schemas = self.schemas.entry(partition.topic.clone()).or_default();
+            match parquet::encode(partition.index, records, schemas) {
                 Ok(encoded) => ("parquet", encoded),
                 Err(reason) => return Ok(Written::rejecting(first, reason)),
             }
@@ -154,8 +159,8 @@ impl Sink for S3Sink {
         }
     }
 
-    async fn review(&mut self, partition: &Partition, receipt: &mut String) -> Result<bool> {
-        let mut has_kept = true;
+    async fn review(&mut self, partition: &Partition, receipt: &mut String, _: bool) -> Result<Review> {
+        let mut review = Review::Intact;
         if let Some(path) = Path::parse(&receipt).ok().filter(|_| !receipt.is_empty())
             && let Err(error) = self.store.get_opts(&path, GetOptions::new().with_range(Some(0..1_u64))).await
         {
@@ -163,11 +168,11 @@ impl Sink for S3Sink {
             if !["NoSuchKey", "AccessDenied"].iter().any(|code| error.to_string().contains(code)) {
                 return Err(failure(error));
             }
-            has_kept = false;
+            review = Review::Lost;
             *receipt = String::new();
         }
         self.objects.remove(partition).into_iter().for_each(|path| *receipt = path.to_string());
-        Ok(has_kept)
+        Ok(review)
     }
 }
 
@@ -204,6 +209,7 @@ impl S3Sink {
             has_only_values: settings.text("format") == "json-values",
             is_compressed: settings.text("compression") == "gzip",
             objects: BTreeMap::new(),
+            schemas: BTreeMap::new(),
         })
     }
 

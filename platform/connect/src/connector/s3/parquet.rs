@@ -25,27 +25,24 @@ const SCHEMA_BYTES_MAX: usize = 32 << 20;
 const COLUMN_BYTES: usize = 2048;
 
 /// Encodes the first records that share their schemas, and returns how many. The error rejects the first record.
-pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usize), String> {
-    let mut key = None;
-    let mut value = None;
-    let count = records.iter().take_while(|record| shares(&mut key, &record.key) && shares(&mut value, &record.value));
-    let mut records = &records[..count.count()];
-    // A key without a schema is text, and so is a column that has only nulls.
-    let text = Schema::optional(Type::String);
+pub(super) fn encode(partition: i32, records: &[Record], last: &mut Schemas) -> Result<(Vec<u8>, usize), String> {
+    let (mut records, own) = last.next(records);
+    let key_schema = own.key.schema();
+    let value_schema = own.value.schema();
     let timestamp = Schema::optional(Type::Int64).named("org.apache.kafka.connect.data.Timestamp");
     let schemas = [
         ("partition", &Schema::optional(Type::Int32)),
         ("offset", &Schema::optional(Type::Int64)),
         ("timestamp", &timestamp),
-        ("key", key.flatten().unwrap_or(&text)),
-        ("value", value.flatten().unwrap_or(&text)),
+        ("key", &*key_schema),
+        ("value", &*value_schema),
     ];
     let unsupported = |error| format!("its schema has no form in Parquet: {error}");
     if schemas.iter().map(|(_, schema)| schema_bytes(schema, 0)).sum::<usize>() > SCHEMA_BYTES_MAX {
         let first = &records[0];
         // The schema of a null comes from a later record.
         if records.len() > 1 && (first.key.value.is_null() || first.value.value.is_null()) {
-            return encode(partition, &records[..1]);
+            return encode(partition, &records[..1], last);
         }
         return Err("its schema has too many columns for Parquet, or too long names".to_owned());
     }
@@ -55,7 +52,8 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
         let mut columns = schemas.map(|(_, schema)| Column::new(schema, 0));
         let nulls_left = &mut { NULLS_MAX };
         for (index, record) in records.iter().enumerate() {
-            let key_text = match &record.key {
+            let [key, value] = cells(record, &value_schema);
+            let key_text = match key {
                 Data { value: Value::Null | Value::String(_), .. } | Data { schema: Some(_), .. } => None,
                 Data { value: Value::Bytes(bytes), .. } if str::from_utf8(bytes).is_ok() => {
                     Some(String::from_utf8_lossy(bytes).into_owned().into())
@@ -63,8 +61,8 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
                 Data { value, .. } => serde_json::to_string(value).ok().map(Value::String),
             };
             let origin = [i64::from(partition).into(), record.offset.into(), record.timestamp.into()];
-            let row = origin.iter().chain([key_text.as_ref().unwrap_or(&record.key.value), &record.value.value]);
-            let reason = if record.value.schema.is_none() && !record.value.value.is_null() {
+            let row = origin.iter().chain([key_text.as_ref().unwrap_or(&key.value), &value.value]);
+            let reason = if value.schema.is_none() && !value.value.is_null() {
                 "Parquet needs a value with a schema: set value.converter.schemas.enable=true here and at the source"
             } else if columns.iter_mut().zip(row).all(|(column, value)| column.push(value, 0, 0, nulls_left).is_some())
             {
@@ -79,10 +77,9 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
             continue 'attempt;
         }
         let fields = schemas.iter().map(|(name, schema)| node(name, schema, Repetition::OPTIONAL));
-        return Ok((
-            write(fields.collect::<Result<_>>().map_err(unsupported)?, columns).map_err(unsupported)?,
-            records.len(),
-        ));
+        let bytes = write(fields.collect::<Result<_>>().map_err(unsupported)?, columns).map_err(unsupported)?;
+        *last = own;
+        return Ok((bytes, records.len()));
     }
 }
 
@@ -97,14 +94,87 @@ fn schema_bytes(schema: &Schema, path_bytes: usize) -> usize {
     }
 }
 
-/// Whether `data` has the schema of those before it. A null has every schema.
-fn shares<'a>(common: &mut Option<Option<&'a Schema>>, data: &'a Data) -> bool {
-    let schema = data.schema.as_deref();
-    data.value.is_null()
-        || match (*common.get_or_insert(schema), schema) {
-            (Some(common), Some(schema)) => std::ptr::eq(common, schema) || common == schema,
-            (common, schema) => common.is_none() && schema.is_none(),
+/// The schema of keys or of values.
+#[derive(Clone, Default)]
+enum Known {
+    /// There were only nulls.
+    #[default]
+    Nothing,
+    /// They have no schema.
+    Text,
+    Schema(Arc<Schema>),
+}
+
+impl Known {
+    /// Whether `data` has the schema of those before it. A null has every schema.
+    fn admits(&self, data: &Data) -> bool {
+        match (self, &data.schema) {
+            (Self::Nothing, _) | (Self::Text, None) => true,
+            (Self::Schema(known), Some(schema)) if known == schema => true,
+            _ => data.value.is_null(),
         }
+    }
+
+    fn learn(&mut self, data: &Data) {
+        if matches!(self, Self::Nothing) && !data.value.is_null() {
+            *self = data.schema.clone().map_or(Self::Text, Self::Schema);
+        }
+    }
+
+    fn or(self, earlier: &Self) -> Self {
+        if let Self::Nothing = self { earlier.clone() } else { self }
+    }
+
+    fn schema(&self) -> Arc<Schema> {
+        match self {
+            Self::Nothing => Schema::optional(Type::Struct(Vec::new())).into(),
+            Self::Text => Schema::optional(Type::String).into(),
+            Self::Schema(schema) => Arc::clone(schema),
+        }
+    }
+}
+
+/// The schemas of a topic's last object. An object with only tombstones or truncations gets them too, so that query
+/// engines can read all objects as one table.
+#[derive(Clone, Default)]
+pub(super) struct Schemas {
+    key: Known,
+    value: Known,
+}
+
+impl Schemas {
+    /// Returns the first records that share their schemas, and those schemas.
+    fn next<'r>(&self, records: &'r [Record]) -> (&'r [Record], Self) {
+        let mut own = Self::default();
+        let mut count = 0;
+        for record in records {
+            if !record.is_truncation() {
+                if !own.key.admits(&record.key) || !own.value.admits(&record.value) {
+                    break;
+                }
+                own.key.learn(&record.key);
+                own.value.learn(&record.value);
+            }
+            count += 1;
+        }
+        let mut next = Self { key: own.key.or(&self.key), value: own.value.or(&self.value) };
+        // The schema of a truncation lacks the table's columns, so it is the last choice.
+        if let Some(event) = records[..count].iter().find(|it| it.is_truncation() && !it.is_unwrapped()) {
+            next.value.learn(&event.value);
+        }
+        (&records[..count], next)
+    }
+}
+
+/// The key and the value that a record has in an object whose values have this schema. A truncation has no key, and
+/// among unwrapped rows no value either.
+fn cells<'r>(record: &'r Record, schema: &Schema) -> [&'r Data; 2] {
+    static NULL: Data = Data::NULL;
+    if !record.is_truncation() {
+        return [&record.key, &record.value];
+    }
+    let fits = Column::new(schema, 0).push(&record.value.value, 0, 0, &mut { NULLS_MAX }).is_some();
+    [&NULL, if fits { &record.value } else { &NULL }]
 }
 
 fn write(fields: Vec<TypePtr>, mut columns: [Column<'_>; 5]) -> Result<Vec<u8>> {
@@ -145,12 +215,9 @@ fn write(fields: Vec<TypePtr>, mut columns: [Column<'_>; 5]) -> Result<Vec<u8>> 
     file.into_inner()
 }
 
-/// Parquet's schema. Everything but the key of a map is optional. A struct without fields is an error.
+/// Parquet's schema. Everything but the key of a map is optional.
 fn node(name: &str, schema: &Schema, repetition: Repetition) -> Result<TypePtr> {
     let group = |name, repetition, logical, fields: Vec<TypePtr>| {
-        if fields.is_empty() {
-            return Err(parquet::errors::ParquetError::General(format!("the struct {name} has no fields")));
-        }
         let group = Node::group_type_builder(name).with_repetition(repetition).with_logical_type(logical);
         group.with_fields(fields).build().map(Arc::new)
     };
@@ -158,6 +225,8 @@ fn node(name: &str, schema: &Schema, repetition: Repetition) -> Result<TypePtr> 
     let logical = schema.name.as_deref().unwrap_or_default();
     let logical = logical.strip_prefix("io.debezium.time.").or(logical.strip_prefix("org.apache.kafka.connect.data."));
     let (physical, logical) = match (&schema.kind, logical) {
+        // Parquet has no empty group. Its type for a column of nulls converts to any other.
+        (Type::Struct(fields), _) if fields.is_empty() => (Physical::INT32, Some(LogicalType::Unknown)),
         (Type::Struct(fields), _) => {
             let fields = fields.iter().map(|field| optional(&field.name, &field.schema));
             return group(name, repetition, None, fields.collect::<Result<_>>()?);
@@ -225,7 +294,7 @@ impl<'a> Column<'a> {
             parts: parts.iter().map(|part| Self::new(part, level + 1)).collect(),
         };
         match &schema.kind {
-            Type::Struct(fields) => {
+            Type::Struct(fields) if !fields.is_empty() => {
                 Self::Struct(fields.iter().map(|field| (&*field.name, Self::new(&field.schema, level))).collect())
             }
             Type::Array(items) => repeated(&[items]),
@@ -362,6 +431,7 @@ mod tests {
             let value = Value::Struct(vec![(name.into(), Value::Array(vec![Value::Null; nulls]))]);
             [Record::new("t", Data::NULL, Data::new(value, &schema.into()))]
         };
+        let encode = |partition, records: &[Record]| encode(partition, records, &mut Schemas::default());
         assert!(encode(0, &record("a", 10)).is_ok());
         assert!(encode(0, &record("a", 5000)).unwrap_err().contains("nulls"));
         assert!(encode(0, &record(&"a".repeat(10_000), 1)).unwrap_err().contains("long names"));

@@ -27,12 +27,11 @@ macro_rules! settings {
             Setting::text("topic.prefix", "A table's changes go to the topic `<topic.prefix>.<schema>.<table>`.").required(),
             Setting::choice("snapshot.mode", &["initial", "no_data"], "`initial` reads the rows that the tables have at the first start. `no_data` reads only their changes.")
                 .default("initial"),
-            Setting::boolean("snapshot.on.migration", "Whether a migration that logs no rows starts a snapshot, or only warns. With `EventRouter` the default is `false`.")
-                .default("true"),
+            Setting::boolean("snapshot.on.migration", "Whether a migration that changes values without logging them starts a snapshot, or only warns. The default is `true`, and `false` with `no_data` or `EventRouter`."),
             Setting::text("snapshot.request", "Any label, such as a date. Each new value takes a snapshot, also of a table that has stopped."),
-            Setting::list("snapshot.request.tables", "Patterns of the tables of that snapshot. The default is all."),
-            Setting::boolean("snapshot.request.truncate", "Whether a truncation precedes it, so that copies lose the rows that are gone.").default("false"),
-            Setting::text("warnings.clear", "Any label. Each new value ends the present warnings that copies may differ, and mends nothing."),
+            Setting::list("snapshot.request.tables", "Patterns of the tables of that snapshot. The default is all.").only_with("snapshot.request", &[]),
+            Setting::boolean("snapshot.request.truncate", "Whether a truncation precedes it, so that copies lose the rows that are gone.").default("false").only_with("snapshot.request", &[]),
+            Setting::text("warnings.clear", "Any label. Each new value ends the present warnings and notes that copies may differ, and mends nothing."),
             Setting::choice("truncate.handling.mode", &["include", "skip"], "`include` sends an event with the `op` `t` to each partition. `skip` only warns.")
                 .default("include"),
             Setting::boolean("tombstones.on.delete", "Whether a tombstone follows each delete.").default("true"),
@@ -73,6 +72,7 @@ pub(in crate::connector::database) struct Options {
     pub(super) has_tombstones: bool,
     pub(super) has_truncations: bool,
     pub(super) follows_migrations: bool,
+    pub(super) has_first_snapshots: bool,
     tables: Patterns,
     excluded_tables: Patterns,
     schemas: Patterns,
@@ -97,7 +97,7 @@ impl Patterns {
         texts.into_iter().map(compile).collect::<Result<_>>().map(Self)
     }
 
-    fn matches(&self, name: &str) -> bool {
+    pub(super) fn matches(&self, name: &str) -> bool {
         self.0.iter().any(|(text, regex)| text == name || regex.is_match(name))
     }
 
@@ -129,6 +129,7 @@ impl Options {
             let (length, pattern) = sized.unwrap_or((8, item));
             Ok((length.into(), Patterns::new("column.mask.list", [pattern])?))
         };
+        let has_first_snapshots = settings.text("snapshot.mode") == "initial";
         Ok(Self {
             prefix: settings.text("topic.prefix").to_owned(),
             decimals: match settings.text("decimal.handling.mode") {
@@ -140,7 +141,10 @@ impl Options {
             has_milliseconds: settings.text("time.precision.mode") == "connect",
             has_tombstones: settings.boolean("tombstones.on.delete"),
             has_truncations: settings.text("truncate.handling.mode") == "include",
-            follows_migrations: settings.boolean("snapshot.on.migration"),
+            follows_migrations: settings
+                .optional("snapshot.on.migration")
+                .map_or(has_first_snapshots, |it| it == "true"),
+            has_first_snapshots,
             tables: Patterns::of(settings, "tables")?,
             excluded_tables: Patterns::of(settings, "table.exclude.list")?,
             schemas: Patterns::of(settings, "schema.include.list")?,
@@ -166,6 +170,12 @@ impl Options {
             && !self.excluded_tables.matches(&name)
             && self.schemas.is_empty_or_matches(&table.schema)
             && !self.excluded_schemas.matches(&table.schema)
+    }
+
+    /// Whether `tables` selects it other than by a wildcard.
+    #[cfg(feature = "postgres")]
+    pub(super) fn singles_out(&self, table: &str) -> bool {
+        self.tables.0.iter().any(|(text, regex)| text == table || !text.contains(['*', '+']) && regex.is_match(table))
     }
 
     /// The items of `tables` that select none of these, each with whether it is a plain name.

@@ -42,6 +42,9 @@ struct Current<L: Log> {
     /// The columns that the last chunk had.
     table: Option<(Vec<Field>, Table)>,
     stage: Stage<L>,
+    /// The time and the place of its rows. They precede the wait for writers, and so every change that a row lacks. A
+    /// reader that keeps the record with the highest `source.ts_ms` or `source.lsn` then ends with the newest value.
+    origin: Origin,
 }
 
 enum Stage<L: Log> {
@@ -109,11 +112,12 @@ impl<L: Log> Snapshots<L> {
             tables.chunk.clear();
             let is_due = |name: &str| self.failed.get(name).is_none_or(|(_, at)| *at <= Instant::now());
             let mut pending = tables.states.iter().filter(|(name, state)| state.stopped.is_none() && is_due(name));
-            self.current = pending.find_map(|(name, state)| {
-                let cursor = Cursor::new(state.snapshot.as_ref()?.after.clone());
+            if let Some((name, snapshot)) = pending.find_map(|(name, state)| Some((name, state.snapshot.as_ref()?))) {
+                let cursor = Cursor::new(snapshot.after.clone());
                 let stage = Stage::Writers(None, Instant::now());
-                Some(Current { name: name.clone(), cursor, table: None, stage })
-            });
+                let origin = log.snapshot_origin().await?;
+                self.current = Some(Current { name: name.clone(), cursor, table: None, stage, origin });
+            }
             self.look_at = Instant::now() + POLL_INTERVAL;
         }
         let Some(current) = &mut self.current else { return Ok(()) };
@@ -124,7 +128,11 @@ impl<L: Log> Snapshots<L> {
             Ok(()) => {}
             Err(error) if error.is_retriable() => return Err(error),
             Err(error) => {
-                self.failed.insert(current.name.clone(), (error.to_string(), Instant::now() + RETRY_INTERVAL));
+                if log.rows().list().await?.iter().any(|(name, _)| name.to_string() == current.name) {
+                    self.failed.insert(current.name.clone(), (error.to_string(), Instant::now() + RETRY_INTERVAL));
+                } else {
+                    tables.gone(&current.name);
+                }
                 self.current = None;
             }
         }
@@ -155,7 +163,7 @@ impl<L: Log> Current<L> {
                     tables.forget_sent(&self.name);
                 }
                 if std::mem::take(&mut self.snapshot(tables).truncates) {
-                    tables.send_truncation(&self.name, &Origin::of_snapshot());
+                    tables.send_truncation(&self.name, &self.origin);
                     self.snapshot(tables).repeats = false;
                 }
                 self.stage = Stage::Reading;
@@ -185,7 +193,7 @@ impl<L: Log> Current<L> {
             }
             Stage::Holding(_) => {
                 let (_, table) = self.table.as_ref().expect("a chunk has a table");
-                let origin = Origin::of_snapshot();
+                let origin = self.origin.clone();
                 let mut rows = Vec::from_iter(std::mem::take(&mut tables.chunk).into_values());
                 rows.sort_unstable_by_key(|(number, _)| *number);
                 let snapshot = self.snapshot(tables);
@@ -211,7 +219,7 @@ impl<L: Log> Current<L> {
         output: &mut Output<L::Position>,
     ) -> Result<()> {
         let (_, table) = self.table.as_ref().expect("the table was just made");
-        let origin = Origin::of_snapshot();
+        let origin = self.origin.clone();
         let name = tables.names[&self.name].clone();
         let position = log.position();
         let read = async {

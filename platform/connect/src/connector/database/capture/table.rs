@@ -9,7 +9,7 @@ use std::{
 
 use super::options::{Decimals, Exposure, Options};
 use crate::{
-    Data, Field, Placement, Record, Schema, Type, Value,
+    Columns, Data, Field, Placement, Record, Schema, Type, Value,
     calendar::{self, Meaning},
     connector::database::{
         TableName,
@@ -32,6 +32,7 @@ pub(in crate::connector::database) enum Change {
 }
 
 /// Where in the database's log a change is.
+#[derive(Clone)]
 pub(in crate::connector::database) struct Origin {
     /// When it was committed, in milliseconds since 1970.
     pub(in crate::connector::database) time: i64,
@@ -62,12 +63,6 @@ pub(in crate::connector::database) struct Table {
     /// The first fields of `source`, which never change.
     constants: Vec<Value>,
     has_tombstones: bool,
-}
-
-impl Origin {
-    pub(super) fn of_snapshot() -> Self {
-        Self { time: now(), coordinates: [Value::Null, Value::Null] }
-    }
 }
 
 impl Table {
@@ -143,6 +138,11 @@ impl Table {
     /// The fields of an exposed row.
     pub(in crate::connector::database) fn fields(&self) -> &[Field] {
         self.row_schema.fields()
+    }
+
+    /// The fields and the key of an exposed row.
+    pub(in crate::connector::database) fn columns(&self) -> Columns {
+        Columns { fields: self.fields().to_vec(), key: self.key.clone() }
     }
 
     /// The row as a topic may have it. The error completes "the table x".

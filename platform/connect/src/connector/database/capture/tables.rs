@@ -1,8 +1,7 @@
 //! The state of each captured table, and the records that the next read returns.
 //!
-//! Invariant: a table whose changes are known to be incomplete has stopped and sends nothing, and one whose changes may
-//! be has a notice. Both are stored with the position, and only a snapshot with a truncation leaves neither. An
-//! operator can also clear the notices.
+//! Invariant: a table whose changes cannot be read has stopped, and sends nothing. One whose topic is known to lack
+//! something has a notice, and one whose topic only may has a suspicion. All three are stored with the position.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +15,7 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::{
     options::{Exposure, Options},
+    suspicions::{Forms, Remedy, Suspected},
     table::{Change, Origin, SourceFields, Table, now},
 };
 use crate::{
@@ -30,6 +30,8 @@ const READ_BYTES: usize = 512 << 10;
 const RECORD_BYTES: usize = 1024;
 /// How many keys are remembered as sent. A snapshot repeats the rows of further ones.
 const SENT_KEYS_MAX: usize = 200_000;
+/// The suspicion about a table that has disappeared, or may be another one now.
+pub(in crate::connector::database) const REPLACED: &str = "was dropped, renamed or replaced";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -58,16 +60,45 @@ pub(in crate::connector::database) struct State {
     /// The partitions that PostgreSQL's stream has had rows of since the last survey.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::connector::database) partitions: BTreeSet<u32>,
-    /// The transaction that has given it another file, and the place before which the log must explain that.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::connector::database) rewrite: Option<(u32, u64)>,
-    /// The last transaction of PostgreSQL's stream that has truncated it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::connector::database) truncated_by: Option<u32>,
-    /// The sum of the hashes of the keys that the stream has added since then. Once the table was read: that minus the
-    /// table's sum, and the view of that query, whose transactions alone change the number.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::connector::database) key_sum: Option<(i64, Option<String>)>,
+    /// By their reasons, each of which completes "the table x".
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) suspicions: BTreeMap<String, Suspected>,
+    #[serde(skip_serializing_if = "Forms::is_empty")]
+    pub(super) forms: Forms,
+    /// The last survey has not found it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_gone: bool,
+    /// It is `stopped` only because it has its own [place](super::position) in the log.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_waiting: bool,
+}
+
+impl State {
+    /// A worker of 0.1.0 does not know the table's place, so to that it looks like any table that has stopped.
+    pub(super) fn wait(&mut self) {
+        self.stopped = Some("has waited at another place of the log, and has lost that".to_owned());
+        self.is_waiting = true;
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.stopped = None;
+        self.is_waiting = false;
+    }
+
+    /// Leaves a waiting table stopped.
+    pub(super) fn lose_place(&mut self) {
+        self.is_waiting = false;
+    }
+
+    /// Whether it follows the stream, or will do so again by itself.
+    pub(super) fn is_live(&self) -> bool {
+        self.stopped.is_none() || self.is_waiting
+    }
+
+    pub(super) fn clear_warnings(&mut self) {
+        self.notice = None;
+        self.suspicions.clear();
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +115,11 @@ pub(super) struct Snapshot {
 /// What the catalog says of a selected table now. The texts complete "the table x".
 pub(in crate::connector::database) enum Finding {
     Fine,
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
     Warning(String),
+    /// It cannot be captured, and nobody is known to need it.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
+    Omitted(String),
     /// It cannot be captured until the cause is removed.
     Failure(String),
 }
@@ -100,6 +135,13 @@ pub(in crate::connector::database) struct Tables {
     pub(in crate::connector::database) unlogged: BTreeSet<String>,
     /// The first survey of a connector with `snapshot.mode=no_data` gives no snapshots.
     pub(in crate::connector::database) skips_snapshots: bool,
+    /// See [`Tables::expects`].
+    pub(super) expected: BTreeSet<String>,
+    pub(super) is_first_survey: bool,
+    /// The tables whose columns must be read again.
+    pub(in crate::connector::database) altered: BTreeSet<String>,
+    /// The first states of the tables that no position has had yet.
+    pub(super) added: BTreeMap<String, State>,
     findings: Health,
     /// The tables whose snapshots must begin again.
     pub(super) restarted: BTreeSet<String>,
@@ -109,38 +151,40 @@ pub(in crate::connector::database) struct Tables {
     sent: BTreeMap<String, BTreeSet<u128>>,
     pub(super) records: Vec<Record>,
     pub(super) bytes: usize,
-    last_truncation: i64,
+    last_id: i64,
     /// The commit time of the last change, unless the stream has caught up since.
     pub(super) behind_since: Option<i64>,
 }
 
 impl Tables {
     pub(super) fn new(options: Options, source: SourceFields, mut states: BTreeMap<String, State>) -> Self {
-        // A name with more dots is split as `tables` does it.
-        let name = |text: &str| text.split_once('.').map(|(schema, table)| TableName::new(schema, table));
+        let name = TableName::parse;
         let is_left = |text: &&String| !name(text).is_some_and(|name| options.selects(&name, false));
         let left = BTreeSet::from_iter(states.keys().filter(is_left).cloned());
-        let unlogged = BTreeSet::new();
+
         states.retain(|text, _| !left.contains(text));
         let names = states.keys().filter_map(|text| Some((text.clone(), name(text)?))).collect();
-        let skips_snapshots = false;
-        let bytes = 0;
-        let last_truncation = 0;
+        let unread = states.iter().filter(|(_, state)| state.forms.is_empty() || !state.suspicions.is_empty());
+        let altered = unread.map(|(text, _)| text.clone()).collect();
         Self {
             options,
             source,
             states,
             names,
             left,
-            unlogged,
-            skips_snapshots,
+            unlogged: BTreeSet::new(),
+            skips_snapshots: false,
+            expected: BTreeSet::new(),
+            is_first_survey: true,
+            altered,
+            added: BTreeMap::new(),
             findings: Health::default(),
             restarted: BTreeSet::new(),
             chunk: BTreeMap::new(),
             sent: BTreeMap::new(),
             records: Vec::new(),
-            bytes,
-            last_truncation,
+            bytes: 0,
+            last_id: 0,
             behind_since: None,
         }
     }
@@ -164,6 +208,17 @@ impl Tables {
         self.states.get_mut(name).filter(|state| state.stopped.is_none())
     }
 
+    /// As [`Tables::state`], but also for a table that waits.
+    pub(in crate::connector::database) fn live(&mut self, name: &str) -> Option<&mut State> {
+        self.states.get_mut(name).filter(|state| state.is_live())
+    }
+
+    /// A number that is higher than any earlier one, also of earlier tasks.
+    pub(super) fn next_id(&mut self) -> i64 {
+        self.last_id = (self.last_id + 1).max(now() * 1000);
+        self.last_id
+    }
+
     pub(in crate::connector::database) fn captured(&self) -> impl Iterator<Item = &TableName> {
         self.names.values()
     }
@@ -173,39 +228,72 @@ impl Tables {
         self.findings = Health::default();
         let texts = Vec::from_iter(found.iter().map(|(name, _)| name.to_string()));
         let mut topics = BTreeMap::from_iter(self.names.values().map(|name| (name.topic(""), name.clone())));
-        for ((name, finding), text) in found.into_iter().zip(&texts) {
+        for (name, finding) in found {
             let other = topics.entry(name.topic("")).or_insert_with(|| name.clone());
-            match finding {
-                _ if *other != name => self.findings.failures.push(format!(
-                    "{other} and {name} would share a topic: capture one of them with another connector and topic.prefix"
-                )),
+            if *other != name {
+                let advice = "capture one of them with another connector and topic.prefix";
+                self.findings.failures.push(format!("{other} and {name} would share a topic: {advice}"));
+                continue;
+            }
+            match &finding {
+                Finding::Fine => {}
+                Finding::Omitted(why) => self.note(format!("the table {name} is not captured, because it {why}")),
+                Finding::Warning(why) => self.warn(format!("the table {name} {why}")),
                 Finding::Failure(why) => self.findings.failures.push(format!("the table {name} {why}")),
-                Finding::Fine | Finding::Warning(_) => {
-                    if let Finding::Warning(why) = finding {
-                        self.findings.warnings.push(format!("the table {name} {why}"));
-                    }
-                    let snapshot = (!self.skips_snapshots).then(Snapshot::default);
-                    self.states.entry(text.clone()).or_insert(State { snapshot, ..State::default() });
-                    self.names.insert(text.clone(), name);
-                    if self.left.remove(text) {
-                        self.request(text, false);
-                        self.notice(text, "was not captured for a while, and may have lost rows then");
-                    }
-                }
+            }
+            if let Finding::Fine | Finding::Warning(_) = finding {
+                self.capture(name);
             }
         }
         self.skips_snapshots = false;
         for (text, is_name) in self.options.unused_tables(&texts) {
             match is_name && !self.states.contains_key(&text) {
                 true => self.findings.failures.push(format!("there is no logged table {text} that the user can see")),
-                false => self.findings.warnings.push(format!("no table matches {text}")),
+                false => self.warn(format!("no table matches {text}")),
             }
         }
-        let gone = Vec::from_iter(self.states.keys().filter(|name| !texts.contains(name)).cloned());
-        for name in gone {
-            self.states.entry(name.clone()).and_modify(|state| state.snapshot = None);
-            self.notice(&name, "was dropped or renamed (if it is gone for good, leave it out of `tables`, or name it in table.exclude.list)");
+        for name in Vec::from_iter(self.states.keys().filter(|name| !texts.contains(name)).cloned()) {
+            self.gone(&name);
         }
+    }
+
+    /// Takes a table that exists and can be captured.
+    fn capture(&mut self, name: TableName) {
+        let text = name.to_string();
+        let was_left = self.left.remove(&text);
+        let needs_snapshot = if was_left { self.options.has_first_snapshots } else { !self.skips_snapshots };
+        let snapshot = needs_snapshot.then(|| Snapshot { repeats: was_left, ..Snapshot::default() });
+        if !self.states.contains_key(&text) {
+            self.states.insert(text.clone(), State { snapshot, ..State::default() });
+            self.names.insert(text.clone(), name);
+            self.altered.insert(text.clone());
+            if was_left {
+                self.suspect(&text, "was not captured for a while", Remedy::Warn);
+            }
+            self.added.insert(text.clone(), self.states[&text].clone());
+        } else if self.states.get_mut(&text).is_some_and(|state| std::mem::take(&mut state.is_gone)) {
+            self.suspect(&text, REPLACED, Remedy::Snapshot);
+        }
+    }
+
+    /// The table no longer exists. Its state stays, because the stream may still have changes of it.
+    pub(super) fn gone(&mut self, name: &str) {
+        let Some(state) = self.states.get_mut(name) else { return };
+        state.snapshot = None;
+        // Only once, so that an operator can clear the note.
+        if !std::mem::replace(&mut state.is_gone, true) {
+            self.suspect(name, REPLACED, Remedy::Warn);
+        }
+    }
+
+    /// Whether the user counts on a table that cannot be captured: it is named, was captured before, or existed at the
+    /// first start. Any other one may be scratch work that only a wildcard matches.
+    #[cfg(feature = "postgres")]
+    pub(in crate::connector::database) fn expects(&mut self, name: &str) -> bool {
+        if self.is_first_survey {
+            self.expected.insert(name.to_owned());
+        }
+        self.expected.contains(name) || self.states.contains_key(name) || self.options.singles_out(name)
     }
 
     /// Makes the records of a table with these columns and this key. `None` if that stops it.
@@ -355,8 +443,8 @@ impl Tables {
         self.state(name).into_iter().for_each(|state| state.partitions.clear());
         let table =
             Table::new(&self.options, &self.source, &self.names[name], (&[], &[])).expect("it has no key to hide");
-        self.last_truncation = (self.last_truncation + 1).max(now() * 1000);
-        let headers = vec![(header::TRUNCATE.to_owned(), Some(self.last_truncation.to_string().into()))];
+
+        let headers = vec![(header::TRUNCATE.to_owned(), Some(self.next_id().to_string().into()))];
         // A compacted topic takes no record without a key.
         let record = table.record(header::TRUNCATE.into(), "t", [None, None], origin);
         self.records.push(Record { headers, placement: Placement::All, ..record });
@@ -364,21 +452,25 @@ impl Tables {
 
     /// The table gets a snapshot from its first row on, unless it has stopped.
     fn request(&mut self, name: &str, truncates: bool) {
-        let Some(state) = self.state(name) else { return };
+        let Some(state) = self.live(name) else { return };
         let truncates = truncates || state.snapshot.as_ref().is_some_and(|it| it.truncates);
         state.snapshot = Some(Snapshot { repeats: true, truncates, ..Snapshot::default() });
         self.restarted.insert(name.to_owned());
     }
 
-    /// An operator wants a snapshot, so the table goes on whatever it has missed. Without a truncation, copies keep the
-    /// rows whose deletes it has missed.
+    /// An operator wants a snapshot, so a table that has stopped goes on whatever it has missed. Without a truncation,
+    /// copies keep the rows whose deletes it has missed.
     pub(super) fn start_again(&mut self, name: &str, truncates: bool, is_lost: bool) {
         let Some(state) = self.states.get_mut(name) else { return };
         state.seen = None;
-        if state.stopped.take().is_some() || is_lost || truncates {
-            (state.catalog, state.rewrite, state.key_sum) = Default::default();
-            state.notice =
-                (!truncates).then(|| "has missed changes, and was read again without a truncation".to_owned());
+        let has_missed = !state.is_waiting && state.stopped.take().is_some() || is_lost;
+        if has_missed || truncates {
+            state.catalog.clear();
+        }
+        if truncates {
+            state.clear_warnings();
+        } else if has_missed {
+            self.suspect(name, "has missed changes, and was read again without a truncation", Remedy::Warn);
         }
         self.request(name, truncates);
     }
@@ -393,15 +485,14 @@ impl Tables {
         self.findings.warnings.push(warning);
     }
 
-    /// The log may lack changes of the table.
-    pub(in crate::connector::database) fn notice(&mut self, name: &str, why: impl Display) {
-        self.state(name).into_iter().for_each(|state| state.notice = Some(why.to_string()));
+    /// As [`Tables::warn`], for a note.
+    pub(in crate::connector::database) fn note(&mut self, note: String) {
+        self.findings.notes.push(note);
     }
 
-    /// The log may lack changes of any captured table.
-    #[cfg(feature = "mysql")]
-    pub(in crate::connector::database) fn notice_all(&mut self, why: &str) {
-        Vec::from_iter(self.captured().map(TableName::to_string)).iter().for_each(|name| self.notice(name, why));
+    /// The table's topic is known to lack something.
+    pub(in crate::connector::database) fn notice(&mut self, name: &str, why: impl Display) {
+        self.live(name).into_iter().for_each(|state| state.notice = Some(why.to_string()));
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -418,6 +509,7 @@ impl Tables {
                 state
                     .stopped
                     .iter()
+                    .filter(|_| !state.is_waiting)
                     .map(|why| format!("the table {name} has stopped, because it {why}. To go on, {advice}")),
             );
             health.warnings.extend(
@@ -427,6 +519,7 @@ impl Tables {
                     .map(|why| format!("the table {name} {why}, so its copies may differ. To mend them, {advice}. If they are right, set warnings.clear to a new value")),
             );
         }
+        health.suspicions = self.suspicions();
         let lag_ms = self.behind_since.map_or(0, |since| (now() - since).max(0).cast_unsigned());
         health.lag = Some(Duration::from_millis(lag_ms));
         health

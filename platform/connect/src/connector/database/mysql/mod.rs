@@ -3,6 +3,7 @@
 //! Invariant: every session is in UTC and strict, whatever the server's defaults are.
 
 mod binlog;
+mod cascades;
 mod gtid;
 mod rows;
 mod sink;

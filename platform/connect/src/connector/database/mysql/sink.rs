@@ -7,7 +7,7 @@ use crate::{
     Error, Result,
     connector::database::{
         Server, quoted,
-        sink::{Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter},
+        sink::{Cascade, Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter},
     },
 };
 
@@ -142,15 +142,15 @@ impl Database for MySqlDatabase {
             let equations = Vec::from_iter(
                 key.iter().map(|part| format!("c.{} = kauri_old.{}", quoted(&part.3, '`'), quoted(&part.4, '`'))),
             );
-            (
-                key[0].5,
-                format!(
+            Cascade {
+                is_own: key[0].5,
+                condition: format!(
                     "EXISTS (SELECT 1 FROM {}.{} c WHERE {})",
                     quoted(&key[0].0, '`'),
                     quoted(&key[0].1, '`'),
                     equations.join(" AND ")
                 ),
-            )
+            }
         });
         Ok(Described {
             columns: columns.into_iter().map(column).collect(),

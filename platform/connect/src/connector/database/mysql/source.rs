@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     MySqlRows,
     binlog::Columns,
+    cascades::Cascades,
     connect, describe,
     gtid::GtidSet,
     query,
@@ -24,10 +25,13 @@ use super::{
     unlogged::{Statistics, Unlogged},
 };
 use crate::{
-    Class, Error, Result, Settings, Type,
+    Class, Error, Result, Settings, Type, Value,
     connector::database::{
         STATEMENT_TIMEOUT, Server, TableName,
-        capture::{self, Change, Finding, Log, Origin, SourceFields, Table, Tables, changes_lost, name_hash},
+        capture::{
+            self, Change, Finding, Log, Meeting, Origin, Place, RETYPED, Remedy, SourceFields, Start, Table, Tables,
+            changes_lost, name_hash,
+        },
         rows::Rows,
         within,
     },
@@ -63,6 +67,12 @@ pub(crate) struct Position {
     statistics: Statistics,
 }
 
+impl Place for Position {
+    fn is_before(&self, other: &Self) -> bool {
+        !self.gtids.includes(&other.gtids)
+    }
+}
+
 pub(crate) struct MySqlLog {
     rows: MySqlRows,
     server: Server,
@@ -71,6 +81,7 @@ pub(crate) struct MySqlLog {
     first_gtids: Option<GtidSet>,
     folds_case: bool,
     logs_cascades: bool,
+    cascades: Cascades,
     unlogged: Unlogged,
     events: Option<BinlogStream>,
     heard: Instant,
@@ -102,6 +113,8 @@ struct Transaction {
     is_repeated: bool,
     /// The names of captured tables by their ids, which hold only within a transaction.
     tables: BTreeMap<u64, String>,
+    /// The same for the tables, captured or not, from which a cascade can start.
+    parents: BTreeMap<u64, String>,
     /// The rows seen of each table.
     rows: BTreeMap<String, u64>,
 }
@@ -134,12 +147,11 @@ impl Log for MySqlLog {
             ),
             Setting::choice(
                 "unlogged.sessions",
-                &["warn", "seen", "ignore"],
-                "With `seen`, all tables get a warning when a client sets `sql_log_bin`, whose changes the log may lack. \
-                 With `warn`, they also get one when that cannot be ruled out: after a restart or a failover, and \
-                 after a `SET` in a stored program or a prepared statement."
+                &["seen", "warn", "ignore"],
+                "With `seen`, all copies are compared when a client sets `sql_log_bin`, whose changes the log may lack. \
+                 `warn` means the same."
             )
-            .default("warn"),
+            .default("seen"),
             Setting::integer(
                 "server.id",
                 1,
@@ -182,6 +194,7 @@ impl Log for MySqlLog {
             folds_case: variable("lower_case_table_names") == Some("1"),
             // The variable exists from 9.6 on.
             logs_cascades: variable("innodb_native_foreign_keys") == Some("OFF"),
+            cascades: Cascades::default(),
             unlogged: Unlogged::new(settings),
             charsets: charsets.into_iter().collect(),
             heard: Instant::now(),
@@ -203,20 +216,23 @@ impl Log for MySqlLog {
         &mut self.rows
     }
 
+    async fn open_rows(settings: &Settings) -> Result<MySqlRows> {
+        MySqlRows::open(settings).await
+    }
+
     async fn survey(&mut self, tables: &mut Tables, _: bool) -> Result<()> {
         if !self.position.gtids.includes(&self.purged) {
             return Err(changes_lost("the server has transactions that its log lacks, as after loading a dump"));
         }
-        self.purged = self.gtids("SELECT @@global.gtid_purged").await?;
+        self.purged = gtids(&mut self.rows, "gtid_purged").await?;
         let status = query::<(String, u64, String, String, String)>(&mut self.rows.0, "SHOW BINARY LOG STATUS").await?;
         let is_logged = |schema: &str| {
             let has = |list: &str| list.split(',').any(|it| it == schema);
             status.iter().all(|(_, _, only, ignored, _)| if only.is_empty() { !has(ignored) } else { has(only) })
         };
-        let sql = "SELECT constraint_schema, table_name FROM information_schema.referential_constraints
-                   WHERE delete_rule IN ('CASCADE', 'SET NULL') OR update_rule IN ('CASCADE', 'SET NULL')";
-        let cascading =
-            if self.logs_cascades { Vec::new() } else { query::<(String, String)>(&mut self.rows.0, sql).await? };
+        if !self.logs_cascades {
+            self.cascades = Cascades::read(&mut self.rows.0).await?;
+        }
         let mut found = Vec::new();
         for (name, _) in self.rows.list().await?.into_iter().filter(|(name, _)| tables.options.selects(name, false)) {
             let failure = if !is_logged(&name.schema) {
@@ -226,20 +242,18 @@ impl Log for MySqlLog {
             } else {
                 self.obstacle(&name, !tables.skips_snapshots).await?
             };
-            let warning = cascading.iter().any(|(schema, table)| TableName::new(schema, table) == name).then(|| {
-                "has a cascading foreign key, and MySQL logs those changes only from 9.6 on, without innodb_native_foreign_keys; \
-                 its copies may differ".to_owned()
-            });
-            found
-                .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
+            found.push((name, failure.map_or(Finding::Fine, Finding::Failure)));
         }
         tables.survey(found);
+        self.cascades.add_notes(tables);
         let check = self.unlogged.check(&mut self.rows.0, &self.position.statistics).await?;
-        check.warning.into_iter().for_each(|warning| tables.warn(warning));
+        check.note.into_iter().for_each(|note| tables.note(note));
         // The first survey comes before the position is known.
         if self.events.is_some() {
             self.position.statistics = check.statistics;
-            check.notice.into_iter().for_each(|why| tables.notice_all(why));
+            if check.is_suspicious {
+                tables.suspect_all("may have been changed by a session that has set sql_log_bin");
+            }
         }
         for name in Vec::from_iter(tables.captured().cloned()) {
             let text = name.to_string();
@@ -253,17 +267,17 @@ impl Log for MySqlLog {
         Ok(())
     }
 
-    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
-        let first = self.first_gtids.take().filter(|_| !is_lost);
-        self.position = match (position, first) {
-            (Some(position), _) => position,
-            (None, first) => Position {
+    async fn start(&mut self, start: Start<Position>) -> Result<()> {
+        let first = self.first_gtids.take().filter(|_| matches!(start, Start::First));
+        self.position = match start {
+            Start::At(position) => position,
+            Start::First | Start::AfterLoss => Position {
                 statistics: self.unlogged.check(&mut self.rows.0, &Statistics::default()).await?.statistics,
                 gtids: first.unwrap_or(self.end().await?),
                 ..Position::default()
             },
         };
-        let purged = self.gtids("SELECT @@global.gtid_purged").await?;
+        let purged = gtids(&mut self.rows, "gtid_purged").await?;
         if !self.position.gtids.includes(&purged) {
             return Err(changes_lost("the server has purged that part of its binary log"));
         } else if !self.end().await?.includes(&self.position.gtids) {
@@ -327,8 +341,35 @@ impl Log for MySqlLog {
         self.run(&format!("DO WAIT_FOR_EXECUTED_GTID_SET('{}')", self.position.gtids)).await
     }
 
-    async fn end(&mut self) -> Result<GtidSet> {
-        self.gtids("SELECT @@global.gtid_executed").await
+    async fn end_of(rows: &mut MySqlRows) -> Result<GtidSet> {
+        gtids(rows, "gtid_executed").await
+    }
+
+    fn includes(position: &Position, mark: &GtidSet) -> bool {
+        position.gtids.includes(mark)
+    }
+
+    fn meet(&mut self, table: &str, place: &Position) -> Meeting {
+        if self.position.is_before(place) {
+            return Meeting::NotYet;
+        } else if place.is_before(&self.position) {
+            return Meeting::Missed;
+        }
+        // The table may have had a part of the next transaction.
+        for rows in self.position.rows.values_mut() {
+            rows.remove(table);
+        }
+        for (gtid, rows) in &place.rows {
+            let own = rows.get(table).map(|count| (table.to_owned(), *count));
+            self.position.rows.entry(gtid.clone()).or_default().extend(own);
+        }
+        Meeting::Now
+    }
+
+    async fn snapshot_origin(&mut self) -> Result<Origin> {
+        let times = query::<i64>(&mut self.rows.0, "SELECT CAST(unix_timestamp(now(3)) * 1000 AS signed)").await?;
+        let time = *times.first().ok_or_else(|| Error::retriable("MySQL has not told its time"))?;
+        Ok(Origin { time, coordinates: [Value::Null, Value::Null] })
     }
 
     fn has_reached(&mut self, mark: &GtidSet) -> bool {
@@ -358,6 +399,14 @@ impl Log for MySqlLog {
     }
 }
 
+async fn gtids(rows: &mut MySqlRows, variable: &str) -> Result<GtidSet> {
+    query::<String>(&mut rows.0, &format!("SELECT @@global.{variable}"))
+        .await?
+        .concat()
+        .try_into()
+        .map_err(Error::fatal)
+}
+
 fn server_id(settings: &Settings) -> u32 {
     if settings.optional("server.id").is_some() {
         return settings.integer("server.id");
@@ -372,13 +421,13 @@ impl MySqlLog {
         query::<Row>(&mut self.rows.0, sql).await.map(drop)
     }
 
-    async fn gtids(&mut self, sql: &str) -> Result<GtidSet> {
-        query::<String>(&mut self.rows.0, sql).await?.concat().try_into().map_err(Error::fatal)
-    }
-
     /// What keeps a table from being captured. It completes "the table x".
     async fn obstacle(&mut self, name: &TableName, needs_snapshot: bool) -> Result<Option<String>> {
         let (engine, columns) = describe(&mut self.rows.0, Some(&name.schema), &name.table).await?;
+        if columns.is_empty() {
+            // It has just been dropped, which its snapshot or the next survey finds.
+            return Ok(None);
+        }
         if engine != "InnoDB" {
             return Ok(Some(format!("has no transactions: run `ALTER TABLE {name} ENGINE = InnoDB`")));
         }
@@ -449,7 +498,12 @@ impl MySqlLog {
     fn map_table(&mut self, tables: &mut Tables, map: &TableMapEvent<'_>, bytes: &[u8]) -> Result<()> {
         let name = TableName::new(&map.database_name(), &map.table_name());
         let text = name.to_string();
-        self.transaction.iter_mut().for_each(|transaction| drop(transaction.tables.remove(&map.table_id())));
+        if let Some(transaction) = &mut self.transaction {
+            transaction.tables.remove(&map.table_id());
+            if self.cascades.is_parent(&text) && !transaction.is_repeated {
+                transaction.parents.insert(map.table_id(), text.clone());
+            }
+        }
         if tables.state(&text).is_none() || self.transaction.as_ref().is_some_and(|it| it.is_repeated) {
             return Ok(());
         }
@@ -485,27 +539,32 @@ impl MySqlLog {
         let effects =
             tables.captured().filter_map(|name| Some((name.to_string(), statement.effect(name, self.folds_case)?)));
         for (name, effect) in Vec::from_iter(effects.filter(|_| !transaction.is_repeated)) {
-            let reuses_name = is_alone
-                && tables.state(&name).is_some_and(|state| {
-                    let removed = ["drop", "change", "rename"].into_iter().flat_map(|verb| statement.names_after(verb));
-                    state.former.extend(removed.map(|name| name_hash(&name)));
-                    statement.names_after("add").any(|name| state.former.contains(&name_hash(&name)))
-                });
+            // A table that is ahead has had this statement, and one that is held gets it later.
+            let Some(state) = tables.state(&name) else { continue };
+            let mut reuses_name = false;
+            if is_alone && effect != Effect::Mentions {
+                state.former.extend(statement.removed_columns().map(|name| name_hash(&name)));
+                reuses_name = statement.added_columns().any(|name| state.former.contains(&name_hash(&name)));
+                tables.altered.insert(name.clone());
+            }
             match effect {
-                Effect::Mentions if reuses_name => tables.migrated(&name, false),
+                // A copy still has the values of the earlier column of that name.
+                Effect::Alters | Effect::Retypes if reuses_name => tables.migrated(&name, false),
                 _ if !is_alone => tables.stop(&name, "was used by a session with binlog_format=STATEMENT"),
                 Effect::Truncates => tables.truncated(&name, &transaction.origin(0), |view| transaction.is_in(view)),
                 Effect::Fills => tables.migrated(&name, false),
                 Effect::Rekeys => tables.migrated(&name, true),
-                Effect::Replaces(why) => tables.notice(&name, why),
-                Effect::Mentions => {}
+                Effect::Replaces(why) => tables.suspect(&name, why, Remedy::Snapshot),
+                Effect::Removes(why) => tables.suspect(&name, why, Remedy::Warn),
+                Effect::Retypes => tables.suspect(&name, RETYPED, Remedy::Snapshot),
+                Effect::Alters | Effect::Mentions => {}
             }
         }
         if is_alone {
             self.finish();
         } else if !transaction.is_repeated && statement.may_write_others() {
             // The user sees no triggers, and the catalog may have changed since.
-            tables.notice_all(
+            tables.suspect_all(
                 "may have been changed through a trigger or a view by a session with binlog_format=STATEMENT",
             );
         }
@@ -513,6 +572,10 @@ impl MySqlLog {
 
     fn change(&mut self, tables: &mut Tables, event: &RowsEventData<'_>) {
         let Some(transaction) = &mut self.transaction else { return };
+        let parent = transaction.parents.get(&event.table_id());
+        if let Some(parent) = parent.filter(|_| event.columns_after_image().is_none()) {
+            self.cascades.fire(parent, tables);
+        }
         let Some(name) = transaction.tables.get(&event.table_id()) else { return };
         let before = event.columns_before_image();
         let after = event.columns_after_image();
@@ -544,6 +607,11 @@ impl MySqlLog {
                     return tables.stop(name, format!("has a malformed value of {column} in the binary log"));
                 }
             };
+            if let (Some(parent), Change::Update { before: Some(before), after }) = (parent, &change)
+                && layout.columns.key.iter().any(|&at| before[at] != after[at])
+            {
+                self.cascades.fire(parent, tables);
+            }
             let seen = *transaction.rows.entry(name.clone()).and_modify(|seen| *seen += 1).or_insert(1);
             let read = self.position.rows.entry(transaction.gtid.clone()).or_default().entry(name.clone()).or_default();
             if seen > *read {
@@ -569,6 +637,7 @@ impl Transaction {
             kind: TransactionKind::Statement,
             is_repeated: false,
             tables: BTreeMap::new(),
+            parents: BTreeMap::new(),
             rows: BTreeMap::new(),
         }
     }

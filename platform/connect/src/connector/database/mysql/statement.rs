@@ -2,30 +2,119 @@
 //!
 //! Invariant: only a truncation is acted on blindly, so only its table's name must be read exactly.
 
-use crate::connector::database::TableName;
+use crate::connector::database::{TableName, capture::REPLACED};
 
-#[derive(Debug, PartialEq, Eq)]
+/// The index of the table's name among the words of `ALTER TABLE`.
+const ALTERED_TABLE: usize = 2;
+
+/// From the weakest to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
-    Truncates,
-    /// It gives all rows a new or another value.
+    /// It has the table's name, and is none of the others.
+    Mentions,
+    /// It alters the table, and leaves its values alone.
+    Alters,
+    /// It defines a column anew, which mostly keeps its values.
+    Retypes,
+    /// It gives all rows a new value, or a value another name.
     Fills,
     /// It gives the table another primary key, which may have the name and the type of the earlier one.
     Rekeys,
-    /// It may add or remove rows. The text completes "the table x".
+    /// It may remove rows. The text completes "the table x".
+    Removes(&'static str),
+    /// It may also add or change rows.
     Replaces(&'static str),
-    /// It has the table's name, and is none of the others.
-    Mentions,
+    Truncates,
 }
 
-/// The words and names of a statement, without comments. A string is an empty word. A qualified name has its schema.
+/// A word or a name. A string is an empty word.
+struct Word {
+    /// What qualifies a name.
+    schema: Option<String>,
+    text: String,
+    /// A name in quotes is no keyword.
+    is_quoted: bool,
+    /// How many parentheses are open.
+    depth: usize,
+    follows_comma: bool,
+}
+
+impl Word {
+    /// Whether it is one of these keywords, which are separated by spaces.
+    fn is(&self, keywords: &str) -> bool {
+        !self.is_quoted && keywords.split(' ').any(|it| it.eq_ignore_ascii_case(&self.text))
+    }
+}
+
+/// What `ADD` and `DROP` can name instead of a column.
+const NO_COLUMNS: &str = "INDEX KEY UNIQUE FULLTEXT SPATIAL CONSTRAINT PRIMARY FOREIGN CHECK PARTITION";
+
+/// One of the changes that `ALTER TABLE` separates by commas.
+struct Clause<'a> {
+    verb: &'a Word,
+    rest: &'a [Word],
+}
+
+impl Clause<'_> {
+    /// The words from the name of its column on. Empty if it is about something else.
+    fn column(&self) -> &[Word] {
+        match self.rest {
+            [first, rest @ ..] if first.is("COLUMN") => rest,
+            [first, ..] if first.is(NO_COLUMNS) || self.verb.is("RENAME") => &[],
+            rest => rest,
+        }
+    }
+
+    /// The column that it renames.
+    fn renamed(&self) -> Option<&Word> {
+        match self.column() {
+            [old, ..] if self.verb.is("RENAME") => Some(old),
+            [old, new, ..] if self.verb.is("CHANGE") && old.text != new.text => Some(old),
+            _ => None,
+        }
+    }
+
+    fn effect(&self) -> Effect {
+        let has = |phrase: &[&str]| count(self.rest, phrase) > 0;
+        let is_about = |keywords| self.rest.first().is_some_and(|word| word.is(keywords));
+        if self.verb.is("RENAME") && !is_about("COLUMN INDEX KEY") {
+            Effect::Replaces(REPLACED)
+        } else if self.verb.is("DROP TRUNCATE") && is_about("PARTITION") {
+            Effect::Removes("has lost a partition")
+        } else if self.verb.is("EXCHANGE IMPORT") {
+            Effect::Replaces("has exchanged a partition or its tablespace")
+        } else if has(&["PRIMARY", "KEY"]) {
+            Effect::Rekeys
+        } else if self.renamed().is_some() || self.verb.is("ADD") && has_value(self.column()) {
+            Effect::Fills
+        } else if self.verb.is("MODIFY CHANGE CONVERT") {
+            Effect::Retypes
+        } else {
+            Effect::Alters
+        }
+    }
+}
+
+/// Whether a column with this definition has a value in the rows that precede it.
+fn has_value(definition: &[Word]) -> bool {
+    // The first word is the column's name.
+    let count = |phrase: &[&str]| count(definition.get(1..).unwrap_or_default(), phrase);
+    count(&["DEFAULT"]) > count(&["DEFAULT", "NULL"])
+        || count(&["NOT", "NULL"]) > count(&["IS", "NOT", "NULL"])
+        || count(&["AUTO_INCREMENT SERIAL AS"]) > 0
+}
+
+/// The words and names of a statement, without comments.
 pub(super) struct Statement<'a> {
-    words: Vec<(Option<String>, String)>,
+    words: Vec<Word>,
     default_schema: &'a str,
 }
 
 impl<'a> Statement<'a> {
     pub(super) fn new(mut sql: &str, default_schema: &'a str) -> Self {
-        let mut words = Vec::<(Option<String>, String)>::new();
+        let mut words = Vec::<Word>::new();
+        let mut depth = 0_usize;
+        let mut follows_comma = false;
         let mut is_qualified = false;
         let is_letter = |c: char| c.is_alphanumeric() || "_$".contains(c) || !c.is_ascii();
         while let Some(first) = sql.chars().next() {
@@ -60,14 +149,20 @@ impl<'a> Statement<'a> {
                     rest
                 }
                 _ => {
-                    is_qualified |= first == '.';
+                    match first {
+                        '.' => is_qualified = true,
+                        ',' => follows_comma = true,
+                        '(' => depth += 1,
+                        ')' => depth = depth.saturating_sub(1),
+                        _ => {}
+                    }
                     &sql[first.len_utf8()..]
                 }
             };
-            if let Some(word) = word {
-                let schema =
-                    if std::mem::take(&mut is_qualified) { words.pop().map(|(_, schema)| schema) } else { None };
-                words.push((schema, word));
+            if let Some(text) = word {
+                let schema = if std::mem::take(&mut is_qualified) { words.pop().map(|it| it.text) } else { None };
+                let follows_comma = std::mem::take(&mut follows_comma);
+                words.push(Word { schema, text, is_quoted: !is_letter(first), depth, follows_comma });
             }
         }
         Self { words, default_schema }
@@ -76,71 +171,70 @@ impl<'a> Statement<'a> {
     /// With `folds_case`, the server keeps names in lower case.
     pub(super) fn effect(&self, table: &TableName, folds_case: bool) -> Option<Effect> {
         let is = |one: &str, other: &str| if folds_case { one.to_lowercase() == other } else { one == other };
-        let begins = |phrase: &[&str]| self.words.len() >= phrase.len() && matches(&self.words, phrase);
-        if begins(&["DROP", "DATABASE"]) || begins(&["DROP", "SCHEMA"]) {
-            return is(&self.words.last()?.1, &table.schema)
-                .then_some(Effect::Replaces("was dropped with its database"));
+        if self.begins(&["DROP", "DATABASE SCHEMA"]) {
+            return is(&self.words.last()?.text, &table.schema).then_some(Effect::Removes(REPLACED));
         }
-        let named = self.words.iter().position(|(schema, name)| {
-            is(name, &table.table) && is(schema.as_deref().unwrap_or(self.default_schema), &table.schema)
-        })?;
-        let has = |phrase: &[&str]| self.count(phrase) > 0;
-        let is_altered = begins(&["ALTER", "TABLE"]);
-        let renames_part =
-            self.count(&["RENAME", "COLUMN"]) + self.count(&["RENAME", "INDEX"]) + self.count(&["RENAME", "KEY"]);
-        let has_value = self.count(&["DEFAULT"]) > self.count(&["DEFAULT", "NULL"])
-            || [&["NOT", "NULL"][..], &["AUTO_INCREMENT"], &["SERIAL"], &["AS"]].into_iter().any(has);
-        Some(if begins(&["TRUNCATE"]) && named + 1 == self.words.len() {
-            Effect::Truncates
-        } else if begins(&["RENAME"])
-            || begins(&["DROP", "TABLE"])
-            || is_altered && self.count(&["RENAME"]) > renames_part
-        {
-            Effect::Replaces("was dropped, renamed or replaced")
-        } else if is_altered
-            && (["DROP", "TRUNCATE", "EXCHANGE"].iter().any(|verb| has(&[verb, "PARTITION"])) || has(&["IMPORT"]))
-        {
-            Effect::Replaces("has lost or exchanged a partition or its tablespace")
-        } else if is_altered && named == 2 && has(&["PRIMARY", "KEY"]) {
-            Effect::Rekeys
-        } else if is_altered
-            && named == 2
-            && (has(&["ADD"]) && has_value
-                || [&["MODIFY"][..], &["CHANGE"], &["RENAME", "COLUMN"]].into_iter().any(has))
-        {
-            Effect::Fills
-        } else {
-            Effect::Mentions
+        let is_table = |word: &Word| {
+            is(&word.text, &table.table) && is(word.schema.as_deref().unwrap_or(self.default_schema), &table.schema)
+        };
+        let named = self.words.iter().position(is_table)?;
+        Some(match self.clauses().map(|clause| clause.effect()).max() {
+            _ if self.begins(&["TRUNCATE"]) && named + 1 == self.words.len() => Effect::Truncates,
+            _ if self.begins(&["RENAME"]) => Effect::Replaces(REPLACED),
+            _ if self.begins(&["DROP", "TABLE"]) => Effect::Removes(REPLACED),
+            // Another table may take this one's name or its rows.
+            Some(effect @ Effect::Replaces(_)) => effect,
+            Some(effect) if named == ALTERED_TABLE => effect,
+            _ => Effect::Mentions,
         })
     }
 
     /// Whether it may change tables that it does not name, through a trigger, a view or a function. The server's own
     /// tables, where hosted servers write their heartbeats, can have no triggers.
     pub(super) fn may_write_others(&self) -> bool {
-        let is = |word: &str, all: &str| all.split(' ').any(|it| it.eq_ignore_ascii_case(word));
-        let table = self.words.iter().skip(1).find(|(_, word)| !is(word, "IGNORE INTO FROM"));
-        self.words.first().is_some_and(|(_, verb)| is(verb, "INSERT REPLACE UPDATE DELETE LOAD WITH SELECT DO"))
-            && table.is_some_and(|(schema, _)| schema.as_deref().unwrap_or(self.default_schema) != "mysql")
+        let table = self.words.iter().skip(1).find(|word| !word.is("IGNORE INTO FROM"));
+        self.begins(&["INSERT REPLACE UPDATE DELETE LOAD WITH SELECT DO"])
+            && table.is_some_and(|table| table.schema.as_deref().unwrap_or(self.default_schema) != "mysql")
     }
 
-    /// The names, in lower case, that follow a verb of `ALTER TABLE`, such as those of the columns that it adds.
-    pub(super) fn names_after(&self, verb: &'static str) -> impl Iterator<Item = String> {
-        let words =
-            Vec::from_iter(self.words.iter().map(|(_, word)| word.to_lowercase()).filter(|word| word != "column"));
-        // `ADD (a int, b int)` has several, so all later words count.
-        let count = if verb == "add" { usize::MAX } else { 1 };
-        (0..words.len()).flat_map(move |at| {
-            Vec::from_iter(words[at + 1..].iter().take(if words[at] == verb { count } else { 0 }).cloned())
+    /// The names, in lower case, that `ALTER TABLE` takes away from columns.
+    pub(super) fn removed_columns(&self) -> impl Iterator<Item = String> {
+        self.clauses().filter_map(|clause| {
+            let dropped = clause.column().first().filter(|_| clause.verb.is("DROP"));
+            dropped.or(clause.renamed()).map(|name| name.text.to_lowercase())
         })
     }
 
-    fn count(&self, phrase: &[&str]) -> usize {
-        self.words.windows(phrase.len()).filter(|words| matches(words, phrase)).count()
+    /// The names, in lower case, of the columns that `ALTER TABLE` adds.
+    pub(super) fn added_columns(&self) -> impl Iterator<Item = String> {
+        self.clauses().filter(|clause| clause.verb.is("ADD")).flat_map(|clause| {
+            let Some((first, rest)) = clause.column().split_first() else { return Vec::new() };
+            // `ADD (a int, b int)` has several.
+            let others = rest.iter().filter(|word| word.follows_comma && word.depth == first.depth);
+            others.chain([first]).map(|name| name.text.to_lowercase()).collect()
+        })
+    }
+
+    /// Any other statement than `ALTER TABLE` has none.
+    fn clauses(&self) -> impl Iterator<Item = Clause<'_>> {
+        let words =
+            self.words.get(ALTERED_TABLE + 1..).filter(|_| self.begins(&["ALTER", "TABLE"])).unwrap_or_default();
+        words
+            .chunk_by(|_, next| !next.follows_comma || next.depth > 0)
+            .map(|words| Clause { verb: &words[0], rest: &words[1..] })
+    }
+
+    fn begins(&self, phrase: &[&str]) -> bool {
+        self.words.get(..phrase.len()).is_some_and(|start| count(start, phrase) > 0)
     }
 }
 
-fn matches(words: &[(Option<String>, String)], phrase: &[&str]) -> bool {
-    words.iter().zip(phrase).all(|((_, word), wanted)| word.eq_ignore_ascii_case(wanted))
+/// How often the words have this sequence of keywords.
+fn count(words: &[Word], phrase: &[&str]) -> usize {
+    words
+        .windows(phrase.len())
+        .filter(|words| words.iter().zip(phrase).all(|(word, keywords)| word.is(keywords)))
+        .count()
 }
 
 #[cfg(test)]
@@ -163,14 +257,18 @@ mod tests {
             ("TRUNCATE archive.orders", None),
             ("TRUNCATE `orders``2` /* orders */", None),
             ("RENAME TABLE orders TO previous, next TO orders", replaces),
-            (
-                "ALTER TABLE orders ADD n int DEFAULT NULL COMMENT 'not null, it''s a \\' default'",
-                Some(Effect::Mentions),
-            ),
+            ("ALTER TABLE orders ADD n int DEFAULT NULL COMMENT 'not null, it''s a \\' default'", Some(Effect::Alters)),
+            ("ALTER TABLE orders ADD CHECK (name IS NOT NULL)", Some(Effect::Alters)),
+            ("ALTER TABLE orders ADD `change` decimal(8, 2), ALTER n SET DEFAULT 1", Some(Effect::Alters)),
+            ("ALTER TABLE orders ADD INDEX (n), MODIFY name varchar(60) NOT NULL", Some(Effect::Retypes)),
+            ("ALTER TABLE orders CHANGE COLUMN name `name` text", Some(Effect::Retypes)),
+            ("ALTER TABLE orders CHANGE name title text", Some(Effect::Fills)),
+            ("ALTER TABLE orders ADD (a int, b int NOT NULL)", Some(Effect::Fills)),
+            ("ALTER TABLE next RENAME TO orders", replaces),
             ("ALTER TABLE orders ADD n int NOT NULL", Some(Effect::Fills)),
             ("ALTER TABLE orders ADD state char(3) DEFAULT 'new' NULL", Some(Effect::Fills)),
             ("ALTER TABLE orders ADD rate float DEFAULT .5", Some(Effect::Fills)),
-            ("DROP DATABASE IF EXISTS `shop`", Some(Effect::Replaces("was dropped with its database"))),
+            ("DROP DATABASE IF EXISTS `shop`", Some(Effect::Removes(REPLACED))),
             ("ALTER TABLE orders DROP id, ADD id serial PRIMARY KEY", Some(Effect::Rekeys)),
             ("DROP SCHEMA orders", None),
             ("ALTER TABLE orders RENAME COLUMN a TO b", Some(Effect::Fills)),

@@ -1,14 +1,13 @@
-//! What the source asks PostgreSQL's catalog: whether tables can be captured, the publication, and the changes that
-//! the log lacks.
+//! What the source asks PostgreSQL's catalog: whether tables can be captured, and what the publication has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Connection;
+use super::{Connection, traces::compare};
 use crate::{
     Error, Result,
     connector::database::{
         TableName,
-        capture::{Finding, Tables, name_hash},
+        capture::{Finding, Tables},
         quoted,
     },
 };
@@ -47,8 +46,9 @@ const FACTS: &str = "
         ARRAY(SELECT coalesce(i.xmin::text::oid, 0) FROM part p LEFT JOIN pg_inherits i ON inhrelid = p.oid AND p.oid <> c.oid
               WHERE root = c.oid AND p.relkind = 'r' ORDER BY p.relfilenode) AS links,
         reltoastrelid AS toast,
-        (SELECT r.xmin::text::oid FROM pg_class r WHERE r.oid = ANY (c.oid || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = c.oid))
-         ORDER BY age(r.xmin) DESC LIMIT 1) AS rewriter,
+        ARRAY(SELECT atthasdef OR attnotnull FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS defaults,
+           (SELECT attname::text FROM attribute JOIN pg_publication_rel ON prrelid = attrelid JOIN pg_publication p ON p.oid = prpubid
+              WHERE attrelid = c.oid AND is_key AND pubname = $2 AND attnum <> ALL (prattrs::int2[]) LIMIT 1) AS unpublished_key,
         ARRAY(SELECT unnest(ARRAY[n.oid, d.xmin::text::oid]) FROM pg_publication_namespace n JOIN pg_publication p ON p.oid = pnpubid
               JOIN pg_depend d ON (classid, objid, refclassid) = ('pg_class'::regclass, c.oid, 'pg_namespace'::regclass)
               WHERE pubname = $2 AND pnnspid = c.relnamespace) AS schema,
@@ -96,6 +96,12 @@ impl Connection {
                 Some(format!(
                     "has the generated column {column} in its primary key, and the log lacks that: give it another key"
                 ))
+            } else if let Some(column) = row.get::<_, Option<&str>>("unpublished_key") {
+                let why = format!(
+                    "has the column {column} in its key, and {publication} leaves it out: add it to the column list"
+                );
+                tables.stop(&text, &why);
+                Some(why)
             } else if lacks_roots && row.get("is_partitioned") {
                 Some(format!("is partitioned: run `ALTER PUBLICATION {quoted} SET (publish_via_partition_root)`"))
             } else if !(is_published || may_add && row.get("is_own")) {
@@ -127,15 +133,27 @@ impl Connection {
             let warning = warning.or(generated.into_iter().find(|column| !tables.options.excludes(&name, column)).map(|column| {
                 format!("has the generated column {column}, which the log lacks: name it in column.exclude.list if its records need not have it")
             }));
-            captured.extend(failure.is_none().then_some((text, row)));
-            found
-                .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
+            let finding = match failure {
+                // That is what `CREATE TABLE .. AS` makes. A table with a key is meant to last.
+                Some(why) if !row.get::<_, bool>("has_index") && !tables.expects(&text) => Finding::Omitted(why),
+                Some(why) => Finding::Failure(why),
+                None => {
+                    captured.push((text, row));
+                    warning.map_or(Finding::Fine, Finding::Warning)
+                }
+            };
+            found.push((name, finding));
         }
         tables.survey(found);
         for (_, name, _) in self.tables(false).await?.into_iter().filter(|(.., is_partition)| !is_partition) {
             if tables.options.selects(&name, false) {
                 let advice = format!("run `ALTER TABLE {name} SET LOGGED`, or exclude it");
-                tables.warn(format!("the table {name} is not captured, because the log lacks its changes: {advice}"));
+                let sentence = format!("the table {name} is not captured, because the log lacks its changes: {advice}");
+                if tables.expects(&name.to_string()) {
+                    tables.warn(sentence);
+                } else {
+                    tables.note(sentence);
+                }
             }
         }
         // A new row filter or column list gives a table another row there.
@@ -145,7 +163,7 @@ impl Connection {
         let entries: BTreeMap<u32, u32> = rows.iter().map(|row| (row.get(0), row.get(2))).collect();
         for (name, row) in captured {
             let entry = entries.get(&row.get("oid")).copied().unwrap_or(0);
-            compare(tables, &name, row, vec![rows.first().map_or(0, |row| row.get(1)), entry]);
+            compare(tables, &name, row, rows.first().map_or(0, |row| row.get(1)), entry);
         }
         Ok(())
     }
@@ -195,127 +213,4 @@ impl Connection {
 /// The table after `FROM`, without tables that inherit from it: the log has their rows under their own names.
 pub(super) fn from(name: &TableName, is_partitioned: bool) -> String {
     format!("{}{}", if is_partitioned { "" } else { "ONLY " }, name.quoted('"'))
-}
-
-/// Whether a survey has seen each of these columns of the table.
-pub(super) fn knows(tables: &mut Tables, name: &str, columns: &[u32]) -> bool {
-    tables.state(name).is_none_or(|state| {
-        let is_current = |hash: &u32| state.catalog.get(1).is_some_and(|all| all.iter().any(|it| it >> 2 == *hash));
-        columns.iter().all(|hash| is_current(hash) || state.former.contains(hash))
-    })
-}
-
-/// Notices the statements that change rows without logging them, by their traces in a row of [`FACTS`].
-fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publication: Vec<u32>) {
-    const KEY: u32 = 1;
-    const INTEGER: u32 = 2;
-    let names: Vec<Option<&str>> = row.get("names");
-    let flags: Vec<u32> = row.get("flags");
-    let filled: Vec<bool> = row.get("filled");
-    // Each has the hash of its name above its two flags. A dropped column is 0.
-    let columns = Vec::from_iter(
-        names.iter().zip(flags).map(|(name, flags)| name.map_or(0, |name| name_hash(name) << 2 | flags)),
-    );
-    let labels = Vec::from_iter(BTreeSet::from_iter(row.get::<_, Vec<&str>>("labels").into_iter().map(name_hash)));
-    let new = [
-        vec![row.get("oid")],
-        columns,
-        row.get("versions"),
-        labels,
-        row.get("files"),
-        row.get("attached"),
-        publication,
-        row.get("links"),
-        vec![row.get("toast")],
-        row.get("schema"),
-    ];
-    let Some(state) = tables.state(name) else { return };
-    let old = std::mem::replace(&mut state.catalog, new.to_vec());
-    let [_, columns, versions, labels, files, attached, publication, links, toast, schema] = &new;
-    let streamed: _ = std::mem::take(&mut state.partitions);
-    let leaves: Vec<u32> = row.get("leaves");
-    let [
-        _,
-        old_columns,
-        old_versions,
-        old_labels,
-        old_files,
-        old_attached,
-        old_publication,
-        old_links,
-        old_toast,
-        old_schema,
-    ] = &old[..]
-    else {
-        return;
-    };
-    let is_rewritten = old_files.iter().any(|file| !files.contains(file));
-    let is_gone = |at: &usize| old_columns.get(*at).map_or(columns[*at] == 0, |old| old >> 2 != columns[*at] >> 2);
-    state.former.extend((0..columns.len()).filter(is_gone).map(|at| old_columns.get(at).map_or(0, |old| old >> 2)));
-    let has_lost_label = old_labels.iter().any(|label| !labels.contains(label));
-
-    let mut has_other_values = has_lost_label;
-    let mut has_other_keys = false;
-    let mut has_wider_key = false;
-    for (at, &column) in columns.iter().enumerate().filter(|(_, column)| **column != 0) {
-        // It may have taken the name and the type of the earlier key.
-        has_other_keys |= column & KEY > old_columns.get(at).map_or(0, |old| old & KEY);
-        let Some(&old) = old_columns.get(at) else {
-            has_other_values |=
-                filled[at] || is_rewritten || state.former.contains(&(column >> 2)) || state.former.contains(&0);
-            continue;
-        };
-        has_other_values |= old & !INTEGER != column & !INTEGER;
-        // Nothing tells whether `ALTER .. TYPE` had a `USING`.
-        match (is_rewritten && old_versions[at] != versions[at], column & KEY != 0, old & column & INTEGER != 0) {
-            (false, ..) => {}
-            (true, false, _) => has_other_values = true,
-            (true, true, false) => has_other_keys = true,
-            (true, true, true) => has_wider_key = true,
-        }
-    }
-    // A table that a publication names cannot become unlogged. `VACUUM FULL` and `TRUNCATE` keep a TOAST table.
-    let is_named = publication[1] != 0;
-    let is_partitioned = row.get::<_, bool>("is_partitioned");
-    if is_rewritten
-        && (toast != old_toast || *toast == [0])
-        && !(is_named || is_partitioned || has_other_keys || has_other_values || has_wider_key)
-    {
-        // Only a later truncation mends what has replaced the TOAST table.
-        state.rewrite = Some((row.get::<_, u32>("rewriter").wrapping_add(u32::from(toast != old_toast)), 0));
-    }
-    // The first file of a table has the table's OID.
-    let is_intact = |oid: &u32| {
-        leaves.iter().zip(files).any(|(leaf, file)| leaf == oid && (file == oid || old_files.contains(file)))
-    };
-    let empty: Vec<u32> = row.get("empty");
-    let earlier_links = BTreeMap::from_iter(old_files.iter().zip(old_links));
-    let has_lost_partition = is_rewritten
-        || !streamed.iter().chain(leaves.iter().filter(|oid| !empty.contains(oid))).all(is_intact)
-        || files.iter().zip(links).any(|(file, link)| earlier_links.get(file).is_some_and(|old| *old != link));
-    if has_other_keys || has_other_values {
-        tables.migrated(name, has_other_keys);
-    }
-    let is_attached = attached.iter().any(|oid| !old_attached.contains(oid) && !empty.contains(oid));
-    // A change of the columns rewrites all partitions.
-    let is_migrated =
-        has_other_values && files.len() == old_files.len() && !files.iter().any(|file| old_files.contains(file));
-    for (has_happened, what) in [
-        (has_lost_label && row.get("has_enum_key"), "has an enum in its key, and a value of an enum was renamed"),
-        (
-            is_partitioned && has_lost_partition && !is_migrated,
-            "has a partition that was dropped, detached, truncated or rewritten",
-        ),
-        (
-            has_wider_key,
-            "has another type of integer as its key. That does no harm without USING, which leaves no trace",
-        ),
-        (is_attached, "has a partition that was attached with its rows"),
-        (publication != old_publication, "is in a publication that was altered"),
-        (schema != old_schema && !is_named, "was outside of its published schema"),
-    ] {
-        if has_happened {
-            tables.notice(name, what);
-        }
-    }
 }

@@ -8,6 +8,7 @@ mod replication;
 mod rows;
 mod sink;
 mod source;
+mod traces;
 mod types;
 
 use std::{error::Error as _, sync::Arc};
@@ -33,7 +34,7 @@ use tokio_rustls::{
 };
 
 pub(crate) use self::source::PostgresLog;
-pub(super) use self::{rows::PostgresRows, sink::PostgresDatabase, source::publication_name};
+pub(super) use self::{rows::PostgresRows, sink::PostgresDatabase};
 use super::{CONNECT_TIMEOUT, STATEMENT_TIMEOUT, Server, within};
 use crate::{Error, Result};
 

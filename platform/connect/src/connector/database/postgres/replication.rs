@@ -37,16 +37,29 @@ pub(super) struct Replication {
     /// `None` once the stream has begun. A task then reports, so the server does not give up while nothing is read.
     writer: Option<WriteHalf<Box<dyn Socket>>>,
     reporter: JoinSet<()>,
-    confirmed: watch::Sender<u64>,
+    confirmed: watch::Sender<Confirmed>,
     input: BytesMut,
+}
+
+/// The LSNs of a report. Only `flushed` moves the slot.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Confirmed {
+    written: u64,
+    flushed: u64,
 }
 
 impl Replication {
     pub(super) async fn open(server: &Server) -> Result<Self> {
         within(CONNECT_TIMEOUT, "a replication connection to PostgreSQL", async {
             let (reader, writer) = tokio::io::split(socket(server).await?);
-            let (reporter, confirmed, input) = Default::default();
-            let mut connection = Self { reader, writer: Some(writer), reporter, confirmed, input };
+
+            let mut connection = Self {
+                reader,
+                writer: Some(writer),
+                reporter: JoinSet::new(),
+                confirmed: watch::Sender::default(),
+                input: BytesMut::new(),
+            };
             connection.log_in(server).await?;
             connection.command(&format!("{SESSION}; SET idle_in_transaction_session_timeout = 0")).await?;
             Ok::<_, Error>(connection)
@@ -69,11 +82,11 @@ impl Replication {
             loop {
                 let mut update = vec![b'r'];
                 let mut message = BytesMut::new();
+                let Confirmed { written, flushed } = *confirmed.borrow_and_update();
                 // Written, flushed and applied; then our clock, which only feeds statistics; and the wish for a keepalive.
-                [[*confirmed.borrow_and_update(); 3].as_slice(), &[0]]
-                    .concat()
-                    .into_iter()
-                    .for_each(|it| update.put_u64(it));
+                for number in [written, flushed, flushed, 0] {
+                    update.put_u64(number);
+                }
                 update.push(1);
                 frontend::CopyData::new(&update[..]).expect("the report is short").write(&mut message);
                 // The reader notices a broken connection.
@@ -97,9 +110,11 @@ impl Replication {
         }
     }
 
-    /// Lets the slot forget the transactions that committed before this LSN.
-    pub(super) fn confirm(&self, lsn: u64) {
-        self.confirmed.send_if_modified(|confirmed| std::mem::replace(confirmed, lsn) != lsn);
+    /// Lets the slot forget the transactions that committed before this LSN, unless it `keeps_log`.
+    pub(super) fn confirm(&self, lsn: u64, keeps_log: bool) {
+        // A server that shuts down waits until `flushed` is at its end. With 0 there, `written` is enough.
+        let new = Confirmed { written: lsn, flushed: if keeps_log { 0 } else { lsn } };
+        self.confirmed.send_if_modified(|confirmed| std::mem::replace(confirmed, new) != new);
     }
 
     /// Asks for a keepalive at once.

@@ -107,7 +107,8 @@ impl Rows for PostgresRows {
     /// A deferrable primary key is no key: two rows can share it for a moment, so a tombstone could delete a live row.
     async fn shape(&mut self, name: &TableName) -> Result<Shape<Self>> {
         let sql = "SELECT attname, atttypid, atttypmod, coalesce(rowfilter, 'true'), relkind = 'p',
-                          (SELECT array_position(conkey, attnum) FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p' AND NOT condeferrable)
+                          (SELECT array_position(conkey, attnum) FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p' AND NOT condeferrable),
+                          (SELECT cardinality(conkey) FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p' AND NOT condeferrable)
                    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
                    LEFT JOIN pg_publication_tables ON pubname = $1 AND tablename = relname AND schemaname = (SELECT nspname FROM pg_namespace WHERE oid = relnamespace)
                    WHERE c.oid = to_regclass($2) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
@@ -122,6 +123,9 @@ impl Rows for PostgresRows {
             kinds.push(kind);
         }
         let mut key = Vec::from_iter((0..rows.len()).filter(|&at| rows[at].get::<_, Option<i32>>(5).is_some()));
+        if first.get::<_, Option<i32>>(6).is_some_and(|count| count as usize != key.len()) {
+            return Err(Error::fatal(format!("a column of the key of {name} is generated, or is not published")));
+        }
         key.sort_by_key(|&at| rows[at].get::<_, i32>(5));
         let names = Vec::from_iter(fields.iter().map(|field| quoted(&field.name, '"'))).join(", ");
         let select = format!("SELECT {names} FROM {} WHERE ({})", from(name, first.get(4)), first.get::<_, &str>(3));

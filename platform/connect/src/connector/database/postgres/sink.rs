@@ -14,7 +14,8 @@ use crate::{
     connector::database::{
         Server, quoted,
         sink::{
-            Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter, STATEMENTS_MAX,
+            Cascade, Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter,
+            STATEMENTS_MAX,
         },
     },
 };
@@ -168,7 +169,13 @@ impl Database for PostgresDatabase {
         Ok(Described {
             columns: rows.iter().map(column).collect(),
             has_heirs: rows.first().is_some_and(|row| row.get("has_heirs")),
-            cascades: self.connection.query(sql, &[&name]).await?.iter().map(|row| (row.get(0), row.get(1))).collect(),
+            cascades: self
+                .connection
+                .query(sql, &[&name])
+                .await?
+                .iter()
+                .map(|row| Cascade { is_own: row.get(0), condition: row.get(1) })
+                .collect(),
         })
     }
 

@@ -7,22 +7,25 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::types::PgLsn;
 
 use super::{
     Connection, PostgresRows,
-    catalog::knows,
     pgoutput::{self, Cell, Message, Relation},
     replication::Replication,
+    traces::{has_key_columns, knows},
     types::Kind,
 };
 use crate::{
     Class, Error, Field, Result, Settings, Type, Value,
     connector::database::{
         STATEMENT_TIMEOUT, Server, TableName,
-        capture::{self, Change, Log, Origin, SourceFields, Table, Tables, changes_lost, name_hash},
+        capture::{
+            self, Change, Confirmation, Log, Meeting, Origin, Place, SourceFields, Start, Table, Tables, changes_lost,
+            name_hash,
+        },
         quoted,
         rows::{Rows, Shape},
         within,
@@ -52,6 +55,12 @@ struct Transaction {
     commit_lsn: u64,
     time: i64,
     xid: u32,
+}
+
+impl Place for Position {
+    fn is_before(&self, other: &Self) -> bool {
+        (self.lsn, self.row) < (other.lsn, other.row)
+    }
 }
 
 pub(crate) struct PostgresLog {
@@ -121,7 +130,7 @@ impl Log for PostgresLog {
     async fn connect(settings: &Settings) -> Result<Self> {
         let server = Server::new(settings)?;
         let slot = slot_name(settings)?;
-        let rows = PostgresRows::open(&server, settings, publication_name(settings)?).await?;
+        let rows = Self::open_rows(settings).await?;
         let sql = "SELECT current_setting('server_version_num')::int, current_setting('wal_level'), pg_is_in_recovery(),
                           (SELECT coalesce(nullif(setting::int, 0), 60000) FROM pg_settings WHERE name = 'wal_sender_timeout')";
         let about = &rows.sql.query(sql, &[]).await?[0];
@@ -162,6 +171,10 @@ impl Log for PostgresLog {
         &mut self.rows
     }
 
+    async fn open_rows(settings: &Settings) -> Result<PostgresRows> {
+        PostgresRows::open(&Server::new(settings)?, settings, publication_name(settings)?).await
+    }
+
     async fn survey(&mut self, tables: &mut Tables, prepares: bool) -> Result<()> {
         let names = Vec::from_iter(tables.captured().map(TableName::to_string));
         if names.iter().any(|name| tables.state(name).is_some_and(|state| !state.partitions.is_empty())) {
@@ -170,16 +183,20 @@ impl Log for PostgresLog {
         self.rows.sql.survey(&self.rows.publication, tables, prepares).await?;
         self.forget_seen().await?;
         for name in names {
-            self.check_rewrite(tables, &name).await?;
             tables.state(&name).and_then(|state| state.seen.take_if(|view| self.has_passed(view)));
         }
         Ok(())
     }
 
-    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
-        if is_lost {
-            drop_slot(&self.rows.sql, &self.slot).await?;
-        }
+    async fn start(&mut self, start: Start<Position>) -> Result<()> {
+        let position = match start {
+            Start::At(position) => Some(position),
+            Start::First => None,
+            Start::AfterLoss => {
+                drop_slot(&self.rows.sql, &self.slot).await?;
+                None
+            }
+        };
         self.position = match position {
             Some(position) => position,
             None => Position { lsn: self.create_slot().await?, ..Position::default() },
@@ -239,12 +256,12 @@ impl Log for PostgresLog {
                 self.unseen.push(xid);
             }
             Message::Relation(relation) => {
-                // A table that is renamed keeps its topic.
+                // A table that is renamed keeps its topic, also while it waits for another one to catch up.
                 let own = TableName::new(&relation.schema, &relation.table).to_string();
                 let mut names = Vec::from_iter(tables.captured().map(TableName::to_string)).into_iter();
                 let is_captured = tables.captured().any(|it| it.to_string() == own);
                 let is_it = |name: &String| {
-                    tables.state(name).is_some_and(|it| it.catalog.first().is_some_and(|it| *it == [relation.oid]))
+                    tables.live(name).is_some_and(|it| it.catalog.first().is_some_and(|it| *it == [relation.oid]))
                 };
                 let name = if is_captured { own } else { names.find(is_it).unwrap_or(own) };
                 self.described = Some(relation.oid);
@@ -267,10 +284,6 @@ impl Log for PostgresLog {
                 self.described = None;
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
-                        if let Some(state) = tables.state(name) {
-                            state.truncated_by = Some(xid);
-                            state.key_sum = Some((0, None));
-                        }
                         tables.truncated(name, &origin, |view| sees(view, xid));
                     }
                 }
@@ -288,9 +301,9 @@ impl Log for PostgresLog {
         self.transaction.is_none() && self.repeating.is_none()
     }
 
-    fn confirm(&mut self, committed: &Position) {
+    fn confirm(&mut self, committed: &Confirmation<Position>) {
         if self.repeating.is_none() {
-            self.replication.confirm(committed.lsn);
+            self.replication.confirm(committed.position.lsn, committed.keeps_log);
         }
     }
 
@@ -316,8 +329,31 @@ impl Log for PostgresLog {
         .await
     }
 
-    async fn end(&mut self) -> Result<u64> {
-        Ok(self.rows.sql.query(&format!("SELECT {END}"), &[]).await?[0].get::<_, i64>(0).cast_unsigned())
+    async fn end_of(rows: &mut PostgresRows) -> Result<u64> {
+        Ok(rows.sql.query(&format!("SELECT {END}"), &[]).await?[0].get::<_, i64>(0).cast_unsigned())
+    }
+
+    fn includes(position: &Position, mark: &u64) -> bool {
+        position.lsn >= *mark
+    }
+
+    fn meet(&mut self, _: &str, place: &Position) -> Meeting {
+        // The position moves only with the first row of a transaction, and the table may need that row.
+        let begun =
+            self.transaction.map(|(transaction, row)| Position { lsn: transaction.commit_lsn, row, last: None });
+        if self.position.is_before(place) && begun.is_none_or(|begun| begun.is_before(place)) {
+            Meeting::NotYet
+        } else {
+            Meeting::Now
+        }
+    }
+
+    async fn snapshot_origin(&mut self) -> Result<Origin> {
+        // A standby has only what was committed up to its last replayed transaction.
+        let time = "coalesce(CASE WHEN pg_is_in_recovery() THEN pg_last_xact_replay_timestamp() END, now())";
+        let sql = format!("SELECT floor(extract(epoch FROM {time}) * 1000)::int8, {END}");
+        let row = &self.rows.sql.query(&sql, &[]).await?[0];
+        Ok(Origin { time: row.get(0), coordinates: [Value::Null, Value::Integer(row.get(1))] })
     }
 
     fn has_reached(&mut self, mark: &u64) -> bool {
@@ -373,7 +409,7 @@ fn slot_name(settings: &Settings) -> Result<String> {
     Ok(name)
 }
 
-pub(in crate::connector::database) fn publication_name(settings: &Settings) -> Result<String> {
+fn publication_name(settings: &Settings) -> Result<String> {
     settings.optional("publication.name").map_or_else(|| slot_name(settings), |name| Ok(name.to_owned()))
 }
 
@@ -392,19 +428,6 @@ fn sees(snapshot: &str, xid: u32) -> bool {
         .filter_map(|id| id.parse::<u64>().ok())
         .map(|id| id as u32);
     ids.nth(1).is_some_and(|end| xid.wrapping_sub(end).cast_signed() < 0) && !ids.any(|open| open == xid)
-}
-
-/// The sum of about five million keys. Reading a larger table would hold the stream up, so it gets a notice instead.
-const KEY_SUM_MAX: i64 = 5_000_000 << 27;
-
-/// 28 bits of the hash of a row's replica identity, as [`PostgresLog::sum_keys`] computes them in SQL.
-fn key_hash(relation: &Relation, cells: &[Cell<'_>]) -> i64 {
-    let texts = relation.columns.iter().zip(cells).filter_map(|(column, cell)| match cell {
-        Cell::Text(text) if column.is_key => Some(*text),
-        _ => None,
-    });
-    let hash = Sha256::digest(Vec::from_iter(texts).join(" "));
-    (u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 4).into()
 }
 
 type Cells<'a> = Option<Vec<Cell<'a>>>;
@@ -489,63 +512,6 @@ impl PostgresLog {
         }))
     }
 
-    /// Warns of a table's new file once the stream has passed that without a truncation. The transaction of a
-    /// truncation may have rewritten the table too, so its keys are then compared with those of the stream. Their
-    /// values need no comparison: each row is as that transaction wrote it after the truncation, or was sent again.
-    async fn check_rewrite(&mut self, tables: &mut Tables, name: &str) -> Result<()> {
-        let Some(state) = tables.state(name) else { return Ok(()) };
-        if let Some((_, end @ 0)) = &mut state.rewrite {
-            *end = self.end().await?;
-            return Ok(());
-        }
-        let is_rewritten = match state.rewrite.take_if(|(_, end)| *end <= self.position.lsn) {
-            Some((xid, _)) if state.truncated_by == Some(xid) => match &mut state.key_sum {
-                Some((sum @ ..=KEY_SUM_MAX, view @ None)) => self
-                    .sum_keys(name, xid)
-                    .await?
-                    .map(|found| {
-                        *sum = sum.saturating_sub(found.0);
-                        *view = Some(found.1);
-                    })
-                    .is_none(),
-                _ => true,
-            },
-            Some((xid, _)) => state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0),
-            None => {
-                let counted = state.key_sum.take_if(|(_, view)| view.as_ref().is_some_and(|it| self.has_passed(it)));
-                counted.is_some_and(|(missing, _)| missing != 0)
-            }
-        };
-        if is_rewritten {
-            tables.notice(name, "was rewritten, which does harm only if it was unlogged for a while");
-        }
-        Ok(())
-    }
-
-    /// The sum of the hashes of a table's keys, and the view that has them. `None` if the transaction may have written
-    /// a row before the command that gave the table its file: a truncation leaves no such row.
-    async fn sum_keys(&mut self, name: &str, xid: u32) -> Result<Option<(i64, String)>> {
-        self.settle().await?;
-        let (schema, table) = name.split_once('.').unwrap_or_default();
-        let table = TableName::new(schema, table).quoted('"');
-        let sql = "SELECT attname FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-                   WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-                     AND (relreplident = 'f' OR attnum = ANY (SELECT unnest((indkey::int2[])[:indnkeyatts - 1])
-                          FROM pg_index WHERE indexrelid = pg_get_replica_identity_index(c.oid))) ORDER BY attnum";
-        let key = self.rows.sql.query(sql, &[&table]).await?;
-        let key = String::from_iter(key.iter().flat_map(|row| [", r.".to_owned(), quoted(row.get(0), '"')]));
-        let sql = format!(
-            "SELECT coalesce(sum(('x' || left(encode(sha256(convert_to(concat_ws(' ', NULL{key}), 'UTF8')), 'hex'), 7))::bit(28)::int), 0), {}
-             FROM ONLY {table} r JOIN pg_class c ON c.oid = r.tableoid HAVING 0 = count(*) FILTER
-             (WHERE r.xmin = '{xid}'::xid AND NOT (c.xmin = r.xmin AND r.cmin::text::int8 > c.cmin::text::int8))",
-            current_view()
-        );
-        match self.rows.sql.query(&sql, &[]).await {
-            Err(error) if error.is_retriable() => Err(error),
-            found => Ok(found.unwrap_or_default().first().map(|row| (row.get(0), row.get(1)))),
-        }
-    }
-
     /// Whether the stream has had every transaction that a view sees.
     fn has_passed(&self, view: &str) -> bool {
         view.rsplit(' ').next().and_then(|end| end.parse().ok()) <= Some(self.position.lsn)
@@ -567,20 +533,15 @@ impl PostgresLog {
         (is_update, before, mut after): (bool, Cells<'_>, Cells<'_>),
         (origin, xid): (&Origin, u32),
     ) -> Result<()> {
-        let Some(state) = tables.state(name) else { return Ok(()) };
+        if tables.state(name).is_none() {
+            return Ok(());
+        }
         for (new, old) in after.iter_mut().flatten().zip(before.iter().flatten()) {
             if let (Cell::Unchanged, Cell::Text(_)) = (*new, old) {
                 *new = *old;
             }
         }
-        // An update has its old key only if that may have changed.
-        if let Some((sum, view)) = &mut state.key_sum
-            && (!is_update || before.is_some())
-            && view.as_ref().is_none_or(|view| sees(view, xid))
-        {
-            let [old, new] = [&before, &after].map(|cells| cells.as_ref().map_or(0, |it| key_hash(relation, it)));
-            *sum = sum.saturating_add(new - old);
-        }
+
         if layout.is_none() {
             *layout = self.layout(tables, relation, name).await?;
         }
@@ -677,17 +638,19 @@ impl PostgresLog {
             let index = |today: &Shape<_>, at: usize| {
                 fields.iter().position(|it| it.name == today.fields[at].name).unwrap_or(at)
             };
-            key = today
-                .iter()
-                .flat_map(|today| today.key.iter().map(|&at| index(today, at)))
-                .filter(|at| *at < fields.len())
-                .collect();
+            key = today.iter().flat_map(|today| today.key.iter().map(|&at| index(today, at))).collect();
+            // The key has got a column since. The others alone would not tell the rows apart.
+            if key.iter().any(|at| *at >= fields.len()) {
+                key.clear();
+            }
         }
         let columns = Vec::from_iter(relation.columns.iter().map(|column| name_hash(&column.name)));
         // Without a key, no copy could find the old row of this change if a migration has changed that.
-        if key.is_empty() || !knows(tables, name, &columns) {
+        // And a publication may just have lost a column of the key.
+        if key.is_empty() || !knows(tables, name, &columns) || !has_key_columns(tables, name, &columns) {
             self.settle().await?;
             self.survey(tables, true).await?;
+            tables.compare_forms(&mut self.rows).await?;
         }
         // A column had this name only between two surveys, and its values may have another one now.
         if !knows(tables, name, &columns) {

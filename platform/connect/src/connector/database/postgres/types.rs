@@ -129,7 +129,7 @@ impl Kind {
                     pairs.map(|&[high, low]| Some((digit(high)? << 4 | digit(low)?) as u8)).collect::<Option<_>>()?,
                 )
             }
-            (Self::Duration, _) => Value::Integer(duration(text)?),
+            (Self::Duration, _) => Value::Integer(temporal::duration(text)?),
             (Self::Array(item), _) => {
                 let values =
                     items(text)?.into_iter().map(|text| text.map_or(Some(Value::Null), |text| item.value(&text)));
@@ -180,27 +180,6 @@ fn items(text: &str) -> Option<Vec<Option<String>>> {
         }
     }
     Some(items)
-}
-
-/// The microseconds of `P1Y2M3DT4H5M6.5S`. As in Debezium, a month has a twelfth of 365.25 days.
-fn duration(text: &str) -> Option<i64> {
-    const MONTH: i64 = 1461 * DAY_MICROS / 48;
-    let (date, clock) = text.strip_prefix('P').map(|text| text.split_once('T').unwrap_or((text, "")))?;
-    let units = [
-        [('Y', 12 * MONTH), ('M', MONTH), ('D', DAY_MICROS)],
-        [('H', 3600 * SECOND_MICROS), ('M', 60 * SECOND_MICROS), ('S', SECOND_MICROS)],
-    ];
-    let mut micros = 0_i64;
-    for (mut rest, units) in [date, clock].into_iter().zip(units) {
-        for (letter, unit) in units {
-            if let Some((number, after)) = rest.split_once(letter) {
-                let millionths = i128::try_from(crate::data::unscale(number, 6)?).ok()?;
-                micros = micros.checked_add((millionths * i128::from(unit) / 1_000_000).try_into().ok()?)?;
-                rest = after;
-            }
-        }
-    }
-    Some(micros)
 }
 
 /// Microseconds since 1970.

@@ -4,20 +4,24 @@
 //! writes nothing below it. So neither a repeated batch nor a task that has lost its partition changes a row again.
 
 mod columns;
+mod marks;
 mod parameter;
 mod positions;
+mod reader;
 mod statement;
 mod writer;
 
-use self::writer::Writer;
 pub(super) use self::{
     columns::{Column, ColumnKind, ColumnType, Limit, is_float},
     parameter::Parameter,
     positions::POSITIONS,
-    writer::table_of,
+};
+use self::{
+    reader::SqlReader,
+    writer::{TABLE_TIMEOUT, Writer},
 };
 use super::{PASSWORD, SSL_MODE, STATEMENT_TIMEOUT, Server, TLS_CA, within};
-use crate::{Class, Error, Health, Partition, Record, Result, Setting, Settings, Sink, Written};
+use crate::{Class, Error, Health, Partition, Record, Result, Role, Setting, Settings, Sink, TableReader, Written};
 
 /// How many prepared statements a connection keeps.
 pub(super) const STATEMENTS_MAX: usize = 64;
@@ -76,9 +80,15 @@ pub(super) struct Described {
     pub(super) columns: Vec<Column>,
     /// Other tables inherit from it, and have rows of their own.
     pub(super) has_heirs: bool,
-    /// For each foreign key that a delete would follow: whether it is of this table, and the condition that a row
-    /// refers to the row `kauri_old`.
-    pub(super) cascades: Vec<(bool, String)>,
+    pub(super) cascades: Vec<Cascade>,
+}
+
+/// A foreign key that a delete from the table would follow.
+pub(super) struct Cascade {
+    /// The table refers to itself.
+    pub(super) is_own: bool,
+    /// The condition that some row refers to the row `kauri_old`.
+    pub(super) condition: String,
 }
 
 pub(super) enum Failure {
@@ -177,24 +187,16 @@ impl Sink for SqlSink {
                 "How long a record waits because of a foreign key or a unique index.",
             )
             .default("60000"),
-            Setting::integer(
-                "verify.load.percent",
-                0,
-                100,
-                "With `upsert`, the share of the time in which one connection to each database compares the tables with \
-                 those of their sources. A difference becomes a warning. 0 turns that off.",
-            )
-            .default("1"),
-            Setting::integer(
-                "verify.wait.ms",
-                1000,
-                86_400_000,
-                "How long a row may differ in that comparison, and the pause before each pass.",
-            )
-            .default("60000"),
         ],
         defaults: &[],
     };
+
+    fn role(settings: &Settings) -> Role {
+        match settings.text("insert.mode") {
+            "upsert" => Role::Copy { applies_truncations: settings.boolean("truncate.enabled") },
+            _ => Role::Archive,
+        }
+    }
 
     async fn check(settings: &Settings) -> Result<()> {
         let mut sink = Self::connect(settings).await?;
@@ -217,6 +219,32 @@ impl Sink for SqlSink {
 
     async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<()> {
         with_writer!(self, writer => within(STATEMENT_TIMEOUT, "the database", writer.advance(partition, offset)).await)
+    }
+
+    async fn reach_truncation(&mut self, partition: &Partition, record: &Record) -> Result<()> {
+        with_writer!(self, writer => within(STATEMENT_TIMEOUT, "the database", writer.reach_truncation(partition, record)).await)
+    }
+
+    async fn truncate(&mut self, partition: &Partition, record: &Record) -> Result<Written> {
+        with_writer!(self, writer => within(TABLE_TIMEOUT, "a truncation", writer.truncate(partition, record)).await)
+    }
+
+    #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
+    async fn reader(settings: &Settings, source: &Settings) -> Result<Box<dyn TableReader>> {
+        let server = Server::new(settings)?;
+        match server.scheme.as_str() {
+            #[cfg(feature = "postgres")]
+            scheme if super::postgres::SCHEMES.contains(&scheme) => {
+                let rows = super::postgres::PostgresRows::open(&server, source, String::new()).await?;
+                SqlReader::open(rows, super::postgres::PostgresDatabase::open(&server).await?, settings).await
+            }
+            #[cfg(feature = "mysql")]
+            "mysql" => {
+                let rows = super::mysql::MySqlRows::open(settings).await?;
+                SqlReader::open(rows, super::mysql::MySqlDatabase::open(&server).await?, settings).await
+            }
+            _ => Err(server.unsupported()),
+        }
     }
 
     fn health(&self) -> Health {

@@ -8,12 +8,8 @@ use std::{
     ops::Range,
 };
 
-use super::{Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, Parameter};
-use crate::{
-    Error, Record, Result, Schema, Settings, Type, Value,
-    connector::database::quoted,
-    data::{UNAVAILABLE, header},
-};
+use super::{Cascade, Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, Parameter};
+use crate::{Cause, Change, Error, Record, Result, Row, Schema, Settings, Type, Value, connector::database::quoted};
 
 const ROWS_MAX: usize = 128;
 /// Both databases count the parameters of a statement in 16 bits, and a column may take two.
@@ -43,7 +39,7 @@ pub(super) struct Target {
     columns: Vec<Column>,
     /// Indexes of the primary key's columns. It is empty if that is of no use.
     key: Vec<usize>,
-    cascades: Vec<(bool, String)>,
+    cascades: Vec<Cascade>,
     /// A delete would cascade to another table through a foreign key.
     pub(super) has_dependents: bool,
     rules: Rules,
@@ -75,18 +71,11 @@ enum Operation {
 }
 
 /// What a record does. Cells have the indexes of their columns.
-struct Row {
+struct Action {
     operation: Operation,
     cells: Vec<(usize, Parameter)>,
     /// The primary key, or all columns of the old row in a table without one.
     key: Vec<(usize, Parameter)>,
-}
-
-/// A value with its schema.
-type Part<'a> = (&'a Value, Option<&'a Schema>);
-
-fn field<'a>((value, schema): Part<'a>, name: &str) -> Option<Part<'a>> {
-    Some((value.field(name)?, schema.and_then(|schema| schema.field(name)).map(|schema| &**schema)))
 }
 
 pub(super) fn quoted_table(name: &str, quote: char) -> String {
@@ -130,12 +119,8 @@ impl Rules {
     /// The statement that creates a table for this record. `None` if it only removes rows.
     pub(super) fn creation<D: Database>(&self, table: &str, record: &Record) -> Result<Option<String>, String> {
         const ADVICE: &str = "set schemas.enable=true on the converters of both sides";
-        let value = (&record.value.value, record.value.schema.as_deref());
+        let Change::Upsert { row: Row { schema, .. }, .. } = record.change() else { return Ok(None) };
         let key = record.key.schema.as_deref();
-        let (row, schema) = field(value, "after").filter(|_| record.is_change()).unwrap_or(value);
-        if row.is_null() {
-            return Ok(None);
-        }
         let fields = schema
             .map(Schema::fields)
             .filter(|it| !it.is_empty())
@@ -181,7 +166,7 @@ impl Target {
         {
             return Err(Error::setting("pk.fields", format!("they are not the primary key of {table}")));
         }
-        let has_dependents = cascades.iter().any(|(is_own, _)| !is_own);
+        let has_dependents = cascades.iter().any(|it| !it.is_own);
         cascades.retain(|_| !rules.has_cascades);
         let name = quoted_table(table, D::QUOTE);
         Ok(Self {
@@ -208,13 +193,14 @@ impl Target {
         all
     }
 
-    /// The statement that removes all rows, and its guard.
-    pub(super) fn truncation(&self) -> (String, Option<String>) {
-        (format!("DELETE FROM {}", self.from), self.guard("true", self.cascades.iter().filter(|(is_own, _)| !is_own)))
+    /// The statement that removes all rows.
+    pub(super) fn truncation(&self) -> Statement {
+        let guard = self.guard("true", self.cascades.iter().filter(|it| !it.is_own));
+        Statement { sql: format!("DELETE FROM {}", self.from), parameters: Vec::new(), guard, expects: None }
     }
 
-    fn guard<'a>(&self, condition: &str, cascades: impl Iterator<Item = &'a (bool, String)>) -> Option<String> {
-        let cascades = Vec::from_iter(cascades.map(|(_, condition)| &**condition)).join(" OR ");
+    fn guard<'a>(&self, condition: &str, cascades: impl Iterator<Item = &'a Cascade>) -> Option<String> {
+        let cascades = Vec::from_iter(cascades.map(|it| &*it.condition)).join(" OR ");
         (!cascades.is_empty())
             .then(|| format!("SELECT '' FROM {} AS kauri_old WHERE ({condition}) AND ({cascades}) LIMIT 1", self.from))
     }
@@ -224,7 +210,7 @@ impl Target {
         let mut last = BTreeMap::new();
         let mut overwritten = BTreeSet::new();
         for record in records.iter().filter(|_| self.rules.is_upsert && !self.key.is_empty()) {
-            let Ok(Some(Row { operation, cells, key })) = self.row::<D>(record) else { continue };
+            let Ok(Some(Action { operation, cells, key })) = self.action::<D>(record) else { continue };
             let columns = BTreeSet::from_iter(cells.iter().map(|(at, _)| *at));
             let covers = |earlier: &BTreeSet<usize>| {
                 operation == Operation::Delete || operation == Operation::Upsert && earlier.is_subset(&columns)
@@ -246,7 +232,7 @@ impl Target {
             .iter()
             .enumerate()
             .filter(move |(_, record)| overwritten.is_none_or(|it| !it.contains(&record.offset)));
-        let mut rows = needed.filter_map(|(index, record)| Some((index, self.row::<D>(record).transpose()?)));
+        let mut rows = needed.filter_map(|(index, record)| Some((index, self.action::<D>(record).transpose()?)));
         let mut ahead = VecDeque::new();
         std::iter::from_fn(move || {
             ahead.extend(rows.by_ref().take(ROWS_MAX - ahead.len()));
@@ -278,7 +264,7 @@ impl Target {
         })
     }
 
-    fn statement<D: Database>(&self, rows: Vec<Row>) -> Statement {
+    fn statement<D: Database>(&self, rows: Vec<Action>) -> Statement {
         let columns = |cells: &[(usize, Parameter)]| Vec::from_iter(cells.iter().map(|(at, _)| &self.columns[*at]));
         let operation = rows[0].operation;
         let count = rows.len() as u64;
@@ -294,7 +280,7 @@ impl Target {
             D::placeholder(parameters.len(), &self.columns[at].kind)
         };
         let sql = if matches!(operation, Operation::Insert | Operation::Upsert) {
-            let values = |row: Row| {
+            let values = |row: Action| {
                 Vec::from_iter(row.cells.into_iter().chain(row.key).map(|(at, value)| bind(at, value))).join(", ")
             };
             let values = Vec::from_iter(rows.into_iter().map(values));
@@ -359,53 +345,29 @@ impl Target {
         Statement { sql, parameters, guard, expects }
     }
 
-    /// `None` for a record that changes nothing.
-    fn row<D: Database>(&self, record: &Record) -> Result<Option<Row>, Misfit> {
-        let value = (&record.value.value, record.value.schema.as_deref());
-        let part = |name| field(value, name).filter(|(row, _)| !row.is_null());
-        // A table with the envelope's columns stores whole events, unless the captured table has them too.
-        let is_change = record.is_change()
-            && (!["after", "op", "source"].iter().all(|name| self.columns.iter().any(|column| column.name == *name))
-                || part("after").or(part("before")).is_some_and(|(row, _)| row.field("after").is_some()));
-        let (before, after) = if is_change {
-            (part("before"), part("after"))
-        } else {
-            (None, Some(value).filter(|(row, _)| !row.is_null()))
-        };
-        if record.is_truncation()
-            || record.header(header::SUPERSEDED).is_some()
-            || after.is_none() && !self.rules.has_deletes
-        {
-            return Ok(None);
+    /// What the record means for this table. A table with the envelope's columns stores whole events, unless the captured
+    /// table has such columns too.
+    fn change<'a>(&self, record: &'a Record) -> Change<'a> {
+        let change = record.change();
+        let (Change::Upsert { row, .. } | Change::Delete { before: Some(row) }) = change else { return change };
+        let has_column = |name: &&str| self.columns.iter().any(|column| column.name == *name);
+        if ["after", "op", "source"].iter().all(has_column) && record.is_event() && row.field("after").is_none() {
+            return Change::Upsert { row: Row::from(&record.value), before: None, cause: Cause::Unknown };
         }
-        let operation = match (self.rules.is_upsert, self.key.is_empty(), after) {
-            (false, _, None) => {
-                return Err("it deletes a row, which needs insert.mode=upsert, or delete.enabled=false".into());
-            }
-            (false, ..) => Operation::Insert,
-            (true, false, None) => Operation::Delete,
-            (true, false, Some(_)) => Operation::Upsert,
-            (true, true, _) if !record.key.value.is_null() => {
-                return Err("upsert needs a primary key, and the table has none".into());
-            }
-            (true, true, _) => match (
-                part("op")
-                    .filter(|_| is_change)
-                    .and_then(|(op, _)| op.as_str())
-                    .map(str::as_bytes)
-                    .or(record.header(header::OPERATION)),
-                before,
-            ) {
-                (Some(b"c" | b"r"), _) => Operation::Insert,
-                (Some(b"u"), Some(_)) => Operation::Update,
-                (Some(b"d"), Some(_)) => Operation::Delete,
-                _ => {
-                    return Err(
-                        "a table without a key needs whole change events, with the old row: do not unwrap them".into(),
-                    );
-                }
-            },
+        change
+    }
+
+    /// `None` for a record that changes nothing.
+    fn action<D: Database>(&self, record: &Record) -> Result<Option<Action>, Misfit> {
+        let change = self.change(record);
+        let (before, after) = match change {
+            // A truncation gets here only with truncate.enabled=false.
+            Change::Truncation { .. } | Change::Superseded => return Ok(None),
+            Change::Delete { .. } if !self.rules.has_deletes => return Ok(None),
+            Change::Delete { before } => (before, None),
+            Change::Upsert { row, before, .. } => (before, Some(row)),
         };
+        let operation = self.operation(record, change)?;
         let key = match before.filter(|_| self.key.is_empty() && operation != Operation::Insert) {
             Some(before) => self.cells::<D>(before)?,
             None => {
@@ -413,20 +375,48 @@ impl Target {
             }
         };
         // After the key: if a renamed column of it were added, the user could not rename it in the copy.
-        let mut cells = after.map(|row| self.cells::<D>(row)).transpose()?.unwrap_or_default();
-        let count = cells.len();
-        cells.retain(|(_, it)| it.as_bytes() != UNAVAILABLE.as_bytes() || record.header(header::LITERAL).is_some());
+        let cells = after.map(|row| self.cells::<D>(row)).transpose()?.unwrap_or_default();
         if key.is_empty() && (cells.is_empty() || operation != Operation::Insert) {
             return Err("the value has no fields".into());
         }
-        let operation =
-            if operation == Operation::Upsert && cells.len() < count { Operation::Update } else { operation };
-        Ok(Some(Row { operation, cells, key }))
+        Ok(Some(Action { operation, cells, key }))
     }
 
-    /// The fields of a row, without those of the primary key.
-    fn cells<D: Database>(&self, (row, schema): Part<'_>) -> Result<Vec<(usize, Parameter)>, Misfit> {
-        let Value::Struct(fields) = row else { return Err("the value has no fields".into()) };
+    /// The statement that an upsert or a delete needs.
+    fn operation(&self, record: &Record, change: Change<'_>) -> Result<Operation, &'static str> {
+        let lacks_value = matches!(change, Change::Upsert { row, .. } if row.unavailable().next().is_some());
+        if !self.rules.is_upsert {
+            return match change {
+                Change::Delete { .. } => {
+                    Err("it deletes a row, which needs insert.mode=upsert, or delete.enabled=false")
+                }
+                // The new row would have NULL in place of that value.
+                _ if lacks_value => {
+                    Err("it lacks a large value that did not change; set unchanged.values=reread for its source")
+                }
+                _ => Ok(Operation::Insert),
+            };
+        }
+        if !self.key.is_empty() {
+            return Ok(match change {
+                Change::Delete { .. } => Operation::Delete,
+                _ if lacks_value => Operation::Update,
+                _ => Operation::Upsert,
+            });
+        }
+        match change {
+            _ if !record.key.value.is_null() => Err("upsert needs a primary key, and the table has none"),
+            Change::Upsert { cause: Cause::Insert | Cause::Snapshot, .. } => Ok(Operation::Insert),
+            Change::Upsert { cause: Cause::Update, before: Some(_), .. } => Ok(Operation::Update),
+            Change::Delete { before: Some(_) } => Ok(Operation::Delete),
+            _ => Err("a table without a key needs whole change events, with the old row: do not unwrap them"),
+        }
+    }
+
+    /// The fields of a row, without those of the primary key and those that are unavailable.
+    fn cells<D: Database>(&self, row: Row<'_>) -> Result<Vec<(usize, Parameter)>, Misfit> {
+        let schema = row.schema;
+        let Value::Struct(fields) = row.value else { return Err("the value has no fields".into()) };
         // The row of a captured table.
         let is_exact = schema.is_some_and(|schema| schema.name.as_ref().is_some_and(|name| name.ends_with(".Value")));
         let mut cells: Vec<(usize, Parameter)> = Vec::with_capacity(fields.len());
@@ -448,8 +438,8 @@ impl Target {
             };
             if cells.iter().any(|(other, _)| *other == at) {
                 return Err(format!("the value has the field {name} twice").into());
-            } else if !self.key.contains(&at) && !self.columns[at].is_generated {
-                cells.push((at, self.parameter::<D>(at, (value, schema), is_exact)?));
+            } else if !self.key.contains(&at) && !self.columns[at].is_generated && !row.is_unavailable(value) {
+                cells.push((at, self.parameter::<D>(at, value, schema, is_exact)?));
             }
         }
         Ok(cells)
@@ -459,26 +449,26 @@ impl Target {
         &self,
         at: usize,
         record: &Record,
-        row: Option<Part<'_>>,
+        row: Option<Row<'_>>,
     ) -> Result<(usize, Parameter), Misfit> {
         let name = &self.columns[at].name;
-        let key = (&record.key.value, record.key.schema.as_deref());
-        let find = |part @ (value, _): Part<'_>| {
-            let Value::Struct(fields) = value else { return None };
+        let key = Row::from(&record.key);
+        let find = |part: Row<'_>| {
+            let Value::Struct(fields) = part.value else { return None };
             let folded = || {
                 fields
                     .iter()
                     .find(|(found, _)| found.eq_ignore_ascii_case(name))
-                    .and_then(|(found, _)| field(part, found))
+                    .and_then(|(found, _)| part.field(found))
             };
-            field(part, name).or_else(folded).map(|found| self.parameter::<D>(at, found, true))
+            part.field(name).or_else(folded).map(|found| self.parameter::<D>(at, found.value, found.schema, true))
         };
-        let parameter = match key.0 {
+        let parameter = match key.value {
             _ if self.rules.is_key_in_value => find(row.unwrap_or(key)),
             Value::Struct(fields) => {
                 find(key).filter(|_| fields.len() == self.key.len() || !self.rules.key_fields.is_empty())
             }
-            _ => (self.key.len() == 1).then(|| self.parameter::<D>(at, key, true)),
+            _ => (self.key.len() == 1).then(|| self.parameter::<D>(at, key.value, key.schema, true)),
         };
         let parameter = parameter.transpose()?.filter(|it| *it != Parameter::Null);
         Ok((
@@ -492,7 +482,8 @@ impl Target {
     fn parameter<D: Database>(
         &self,
         at: usize,
-        (value, schema): Part<'_>,
+        value: &Value,
+        schema: Option<&Schema>,
         is_exact: bool,
     ) -> Result<Parameter, Misfit> {
         let column @ Column { name, limit, .. } = &self.columns[at];
@@ -540,7 +531,7 @@ impl Target {
     }
 }
 
-impl Row {
+impl Action {
     fn bytes(&self) -> usize {
         self.cells.iter().chain(&self.key).map(|(_, parameter)| parameter.as_bytes().len()).sum()
     }

@@ -1,7 +1,6 @@
 //! Writes one batch: finds or creates its table, and finds the record that the table refuses.
 //!
-//! Invariant: a table is emptied only when every partition of its topic has come to the truncation, and none goes on
-//! before. So a truncation removes exactly the rows that preceded it.
+//! Invariant: a refused transaction has written nothing, so the batch can be tried again in smaller parts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,17 +11,17 @@ use std::{
 
 use super::{
     Database, Failure, POSITIONS,
-    positions::{Earlier, Positions},
+    marks::{self, Contents},
+    positions::{Destination, Positions},
     statement::{Misfit, Rules, Target, quoted_table},
 };
 use crate::{
-    Error, Health, Partition, Record, Result, Settings, Written,
-    connector::database::{STATEMENT_TIMEOUT, quoted, within},
-    data::header,
+    Change, Continuation, Error, Health, Partition, Record, Result, Settings, Written,
+    connector::database::{STATEMENT_TIMEOUT, Server, quoted, within},
 };
 
 /// For emptying or rewriting a large table.
-const TABLE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+pub(super) const TABLE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const CASCADES: &str = "the delete would cascade to other rows, which foreign.keys=cascade allows";
 
 pub(super) struct Writer<D> {
@@ -52,7 +51,7 @@ struct Refusal {
 }
 
 /// The table of a topic, as `table` or `schema.table`.
-pub(in crate::connector::database) fn table_of(settings: &Settings, topic: &str) -> String {
+pub(super) fn table_of(settings: &Settings, topic: &str) -> String {
     let mut parts = topic.rsplit('.');
     let table = parts.next().unwrap_or_default();
     let schema = parts.next().unwrap_or_default();
@@ -67,6 +66,12 @@ impl<D: Database> Writer<D> {
     pub(super) fn new(database: D, settings: &Settings) -> Result<Self> {
         if table_of(settings, "a.b").contains("${") {
             return Err(Error::setting("table", "it can have only ${topic}, ${flat_topic}, ${schema} and ${table}"));
+        }
+        if Server::new(settings)?.database.is_empty() {
+            return Err(Error::setting(
+                "url",
+                format!("add a database after the port; the sink keeps {POSITIONS} there"),
+            ));
         }
         let rules = Rules::new(settings)?;
         let positions = Positions::new(settings.name());
@@ -162,8 +167,8 @@ impl<D: Database> Writer<D> {
         let Partition { topic, index, .. } = partition;
         let statement = self.positions.acceptance(partition);
         let start = partition.restored_at.unwrap_or(0);
-        let message = match self.positions.earlier(&mut self.database, partition).await? {
-            Earlier::Until(offset) => {
+        let message = match self.positions.continuation(&mut self.database, partition).await? {
+            Continuation::Until(offset) => {
                 // An equal warning has ended too, also for partitions that other tasks have by now.
                 let ended = self.diverged.remove(partition);
                 self.diverged.retain(|_, warning| Some(&*warning) != ended.as_ref());
@@ -174,13 +179,13 @@ impl<D: Database> Writer<D> {
                  right, run `{statement}`"
             ),
             // Inserts are not idempotent, so the operator must confirm each partition.
-            Earlier::Ahead(end) => format!(
+            Continuation::Ahead(end) => format!(
                 "{topic} was restored or created again, and partition {index} is read from offset {start} on. The \
                  database has the offsets {start} to {} of the earlier topic. Remove those of their rows that come again, \
                  and then run `{statement} AND partition_index = {index}`",
                 end - 1
             ),
-            Earlier::Forked(start) => format!(
+            Continuation::Forked(start) => format!(
                 "{topic} was restored, and partition {index} is read from offset {start} on. The database has gone on \
                  from another restore, so it may also differ before that offset. Empty the table and delete the \
                  connector's offsets, or correct its rows and then run `{statement} AND partition_index = {index}`"
@@ -203,15 +208,15 @@ impl<D: Database> Writer<D> {
     /// Looks at the partition's table, which may get no record for a long time, and at those that were empty.
     async fn find_emptied(&mut self, partition: &Partition) -> Result<()> {
         let mut tables = std::mem::take(&mut self.emptied);
-        tables.extend(self.positions.written_table(&mut self.database, partition).await?.map(|(table, _)| table));
+        tables.extend(self.positions.destination(&mut self.database, partition).await?.map(|it| it.table));
         for table in tables {
-            let is_emptied = match self.has_rows(&table).await {
-                Ok(has_rows) => has_rows == Some(false) || Positions::has_loss(&mut self.database, &table).await?,
+            let is_emptied = match self.contents(&table).await {
+                Ok(contents) => contents == Contents::Emptied || marks::has_loss(&mut self.database, &table).await?,
                 Err(error) if error.is_retriable() => return Err(error),
                 // A write reports any other cause, and stops only its own partition.
                 Err(_) => {
                     let claims = Positions::claims(&mut self.database, &table).await?;
-                    claims.iter().any(|claim| claim.has_written && self.positions.is_own(claim))
+                    claims.iter().any(|claim| claim.has_written() && self.positions.is_own(claim))
                         && matches!(self.describe(&table).await, Ok(None))
                 }
             };
@@ -220,13 +225,13 @@ impl<D: Database> Writer<D> {
         Ok(())
     }
 
-    /// [`Positions::has_rows`] outside of a transaction. Inserts need no right to read.
-    async fn has_rows(&mut self, table: &str) -> Result<Option<bool>> {
+    /// [`marks::contents`] outside of a transaction. Inserts need no right to read.
+    async fn contents(&mut self, table: &str) -> Result<Contents> {
         self.unreadable.remove(table);
-        match self.positions.has_rows(&mut self.database, table).await.map_err(Error::from) {
+        match marks::contents(&mut self.database, self.settings.name(), table).await.map_err(Error::from) {
             Err(error) if !self.rules.is_upsert && error.to_string().contains("denied") => {
                 self.unreadable.insert(table.to_owned());
-                Ok(None)
+                Ok(Contents::Unmarked)
             }
             found => found,
         }
@@ -236,8 +241,8 @@ impl<D: Database> Writer<D> {
     async fn affected(&mut self, table: &str, has_dependents: bool) -> Result<BTreeSet<String>> {
         let mut tables = BTreeSet::from([table.to_owned()]);
         if has_dependents && self.settings.text("foreign.keys") == "cascade" {
-            for other in Positions::marked(&mut self.database).await? {
-                match Positions::is_filled(&mut self.database, &other).await.map_err(Error::from) {
+            for other in marks::marked_tables(&mut self.database).await? {
+                match marks::has_rows(&mut self.database, &other).await.map_err(Error::from) {
                     Ok(true) => _ = tables.insert(other),
                     Err(error) if error.is_retriable() => return Err(error),
                     _ => {}
@@ -264,12 +269,12 @@ impl<D: Database> Writer<D> {
             .unreadable
             .iter()
             .map(|table| format!("the sink cannot tell whether {table} was emptied: grant SELECT on it"));
-        Health { warnings: emptied.chain(unreadable).chain(diverged).collect(), ..Health::default() }
+        Health { warnings: emptied.chain(diverged).collect(), notes: unreadable.collect(), ..Health::default() }
     }
 
     pub(super) async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<(), Failure> {
         match self.positions.begin(&mut self.database, partition).await? < offset {
-            true => self.positions.commit(&mut self.database, partition, offset, 0).await,
+            true => self.positions.commit(&mut self.database, partition, offset).await,
             false => self.database.run(D::ROLLBACK).await,
         }
     }
@@ -289,7 +294,7 @@ impl<D: Database> Writer<D> {
         let claims = Positions::claims(&mut self.database, table).await?;
         if let Some(target) = self.describe(table).await? {
             return Ok(Ok(Some(target)));
-        } else if claims.iter().any(|claim| claim.has_written && self.positions.is_own(claim)) {
+        } else if claims.iter().any(|claim| claim.has_written() && self.positions.is_own(claim)) {
             return Err(Error::fatal(gone(table)));
         } else if !self.settings.boolean("auto.create") {
             return Err(missing(table));
@@ -324,9 +329,9 @@ impl<D: Database> Writer<D> {
 
     /// Of two topics that get one table by default, the first keeps it. Two that claim it at once both give way.
     async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
-        let earlier = self.positions.written_table(&mut self.database, partition).await?;
-        let earlier = earlier.filter(|(_, routed)| *routed == **topic || !self.settings.splits_topics);
-        if let Some((earlier, _)) = earlier.filter(|(earlier, _)| earlier != table && self.rules.is_upsert) {
+        let earlier = self.positions.destination(&mut self.database, partition).await?;
+        let earlier = earlier.filter(|it| it.routed_topic == **topic || !self.settings.splits_topics);
+        if let Some(earlier) = earlier.map(|it| it.table).filter(|earlier| earlier != table && self.rules.is_upsert) {
             let [connector, old, new] = [self.settings.name(), &earlier, table].map(|name| quoted(name, '\''));
             let rows = format!("WHERE connector = {connector} AND table_name = {old}");
             return Err(Error::setting(
@@ -340,9 +345,9 @@ impl<D: Database> Writer<D> {
         for has_claimed in [false, true] {
             let mut claims = Positions::claims(&mut self.database, table).await?;
             claims.retain(|claim| self.positions.is_own(claim) && self.settings.optional("table").is_none());
-            let is_first = claims.iter().any(|claim| claim.routed_topic == **topic && claim.has_written);
+            let is_first = claims.iter().any(|claim| claim.routed_topic == **topic && claim.has_written());
             if let Some(other) = claims.iter().find(|claim| claim.routed_topic != **topic && !is_first) {
-                self.positions.claim(&mut self.database, partition, "", "").await?;
+                self.positions.claim(&mut self.database, partition, &Destination::default()).await?;
                 let advice = "set it to ${schema}.${table} to keep them apart, or to ${table} to merge them";
                 let other = &other.routed_topic;
                 return Err(Error::setting(
@@ -350,10 +355,11 @@ impl<D: Database> Writer<D> {
                     format!("{other} and {topic} would share the table {table}: {advice}"),
                 ));
             } else if !has_claimed {
-                self.positions.claim(&mut self.database, partition, table, topic).await?;
+                let destination = Destination { table: table.to_owned(), routed_topic: topic.to_string() };
+                self.positions.claim(&mut self.database, partition, &destination).await?;
             }
         }
-        self.has_rows(table).await?;
+        self.contents(table).await?;
         self.claimed.insert(partition.clone(), Arc::clone(topic));
         Ok(())
     }
@@ -364,6 +370,10 @@ impl<D: Database> Writer<D> {
         let table = table_of(&self.settings, &records[0].topic);
         let is_truncation = |record: &Record| record.is_truncation() && self.settings.boolean("truncate.enabled");
         let records = &records[..records.iter().position(is_truncation).unwrap_or(records.len())];
+        // With `upsert`, the worker brings a truncation to `truncate` instead.
+        if records.is_empty() {
+            return Ok(reject_truncation(first, "only insert.mode=upsert removes rows"));
+        }
         let target = match self.targets.remove(&table) {
             Some(target) => Some(target),
             None => match within(STATEMENT_TIMEOUT, "the database", self.find(&table, first)).await? {
@@ -376,14 +386,11 @@ impl<D: Database> Writer<D> {
         }
         for sender in BTreeSet::from_iter(records.iter().filter_map(sender_of)) {
             if self.senders.insert((table.clone(), sender.to_owned())) {
-                within(STATEMENT_TIMEOUT, "the database", Positions::add_sender(&mut self.database, &table, sender))
+                within(STATEMENT_TIMEOUT, "the database", marks::add_sender(&mut self.database, &table, sender))
                     .await?;
             }
         }
         match target {
-            _ if records.is_empty() => {
-                within(TABLE_TIMEOUT, "a truncation", self.truncate(partition, &table, first)).await
-            }
             Some(mut target) => {
                 let written = self.write_rows(partition, (&table, &mut target), records).await?;
                 self.targets.insert(table, target);
@@ -460,9 +467,7 @@ impl<D: Database> Writer<D> {
         records: &[Record],
         overwritten: Option<&BTreeSet<i64>>,
     ) -> Result<Result<Written, Refusal>> {
-        let is_delete = |Record { value, .. }: &Record| {
-            value.value.is_null() || value.value.field("op").and_then(|op| op.as_str()) == Some("d")
-        };
+        let is_delete = |record: &Record| matches!(record.change(), Change::Delete { .. });
         let affected = self.affected(table, target.has_dependents && records.iter().any(is_delete)).await?;
         let stored = self.positions.begin(&mut self.database, partition).await?;
         if stored > records[0].offset {
@@ -471,10 +476,14 @@ impl<D: Database> Writer<D> {
         }
         // The query also keeps `TRUNCATE` and `DROP` out until the commit.
         let mut needs_mark = !self.unreadable.contains(table)
-            && match self.positions.has_rows(&mut self.database, table).await? {
-                Some(false) if self.owns_rows() => return Err(Error::fatal(gone(table))),
-                Some(false) => Positions::note_loss(&mut self.database, table).await.map(|()| true)?,
-                has_rows => has_rows.is_none(),
+            && match marks::contents(&mut self.database, self.settings.name(), table).await? {
+                Contents::Emptied if self.owns_rows() => return Err(Error::fatal(gone(table))),
+                Contents::Emptied => {
+                    marks::note_loss(&mut self.database, table).await?;
+                    true
+                }
+                Contents::Unmarked => true,
+                Contents::Filled => false,
             };
         let mut range = 0..0;
         let mut cure = None;
@@ -496,11 +505,11 @@ impl<D: Database> Writer<D> {
                 statement.expects.filter(|(rows, _)| matched < *rows).map_or(Ok(()), |(_, failure)| Err(failure))?;
             }
             for table in affected.iter().filter(|_| needs_mark) {
-                Positions::mark(&mut self.database, table).await?;
+                marks::renew(&mut self.database, table).await?;
             }
             // A deferred constraint can be broken by any record.
             range = 0..records.len();
-            self.positions.commit(&mut self.database, partition, written.next_offset, 0).await
+            self.positions.commit(&mut self.database, partition, written.next_offset).await
         };
         let (reason, is_conflict) = match result.await {
             Ok(()) => return Ok(Ok(written)),
@@ -515,89 +524,77 @@ impl<D: Database> Writer<D> {
         Ok(Err(Refusal { range, misfit: Misfit { reason, cure }, is_conflict }))
     }
 
-    async fn truncate(&mut self, partition: &Partition, table: &str, record: &Record) -> Result<Written> {
-        let reject = |why: &str| {
-            Ok(Written::rejecting(
-                record,
-                format!("its source's table was truncated, and {why}. truncate.enabled=false skips that"),
-            ))
-        };
-        let number = |name| str::from_utf8(record.header(name)?).ok()?.parse::<i64>().ok().filter(|it| *it > 0);
-        let stored = self.positions.begin(&mut self.database, partition).await?;
-        let claims = Positions::claims(&mut self.database, table).await?;
-        self.database.run(D::ROLLBACK).await?;
-        let other = claims
-            .iter()
-            .find(|claim| claim.topic != format!("{:.200}", partition.topic) && claim.topic != partition.topic);
-        let (truncation, partitions) = match (number(header::TRUNCATE).zip(number(header::PARTITIONS)), other) {
-            _ if stored > record.offset => return Ok(Written::until(stored)),
-            _ if !self.rules.is_upsert => return reject("only insert.mode=upsert removes rows"),
-            (_, Some(other)) => {
-                return reject(&format!(
-                    "{table} also has rows of {}, from the connector {}",
-                    other.topic, other.connector
-                ));
-            }
-            (None, _) => return reject("its topic has other tables too, or does not say which rows preceded that"),
-            (Some(found), None) => found,
-        };
-        match self.positions.begin(&mut self.database, partition).await? > record.offset {
-            true => self.database.run(D::ROLLBACK).await?,
-            false => self.positions.commit(&mut self.database, partition, record.offset, truncation).await?,
+    /// See [`Sink::reach_truncation`](crate::Sink::reach_truncation).
+    pub(super) async fn reach_truncation(&mut self, partition: &Partition, record: &Record) -> Result<()> {
+        let table = table_of(&self.settings, &record.topic);
+        // A partition without rows claims the table too. Filling the table again then resets its position with the
+        // others, so that all of them meet at this truncation again.
+        if self.describe(&table).await?.is_some() {
+            self.claim(partition, &table, &record.topic).await?;
         }
+        Ok(self.advance(partition, record.offset).await?)
+    }
 
-        let affected = self.affected(table, true).await?;
-        let peers = self.positions.begin_for_topic(&mut self.database, partition).await?;
-        let own = peers.iter().find(|peer| peer.index == i64::from(partition.index)).map_or(0, |own| own.next_offset);
-        let behind = (0..partitions)
-            .find(|index| !peers.iter().any(|peer| (peer.index, peer.truncation) == (*index, truncation)));
+    /// See [`Sink::truncate`](crate::Sink::truncate).
+    pub(super) async fn truncate(&mut self, partition: &Partition, record: &Record) -> Result<Written> {
+        let table = table_of(&self.settings, &record.topic);
+        let claims = Positions::claims(&mut self.database, &table).await?;
+        let cut_name = format!("{:.200}", partition.topic);
+        if let Some(other) = claims.iter().find(|claim| claim.topic != cut_name && claim.topic != partition.topic) {
+            let why = format!("{table} also has rows of {}, from the connector {}", other.topic, other.connector);
+            return Ok(reject_truncation(record, &why));
+        }
+        let affected = self.affected(&table, true).await?;
+        let stored = self.positions.begin(&mut self.database, partition).await?;
+        if stored > record.offset {
+            // Another task has done it, and the table may have later rows by now.
+            self.database.run(D::ROLLBACK).await?;
+            return Ok(Written::until(stored));
+        }
+        marks::check_senders(&mut self.database, &table, sender_of(record).unwrap_or_default()).await?;
         let emptied = async {
-            match behind {
-                // Compaction has removed it from that partition. The later one removes the same rows.
-                Some(_) if peers.iter().any(|peer| peer.truncation > truncation) => {}
-                Some(index) => return Err(Failure::Reference(format!("partition {index} has not come to it"))),
-                None => {
-                    Positions::check_senders(&mut self.database, table, sender_of(record).unwrap_or_default()).await?;
-                    // Another task may just have created it.
-                    if let Some((sql, guard)) =
-                        self.describe(table).await.map_err(Failure::Other)?.map(|it| it.truncation())
-                    {
-                        if let Some(guard) = guard
-                            && !self.database.query(&guard, Vec::new()).await?.is_empty()
-                        {
-                            return Err(Failure::Reference(CASCADES.to_owned()));
-                        }
-                        self.database.run(&sql).await?;
-                        for table in &affected {
-                            Positions::mark(&mut self.database, table).await?;
-                        }
-                    }
-                    self.positions.pass(&mut self.database, partition, truncation).await?;
-                }
+            self.empty(&table, &affected).await?;
+            self.positions.commit(&mut self.database, partition, record.offset + 1).await
+        };
+        match emptied.await {
+            Ok(()) => Ok(Written::through(record)),
+            // The truncation of the table that refers to this one may follow.
+            Err(Failure::Reference(why)) => {
+                self.database.run(D::ROLLBACK).await?;
+                let reason = format!("it empties {table} unless truncate.enabled is false, and {why}");
+                Ok(Written::postponing(record, reason, Duration::MAX))
             }
-            self.positions.commit(&mut self.database, partition, record.offset + 1, 0).await
-        };
-        let emptied = futures_util::future::OptionFuture::from((own == record.offset).then_some(emptied)).await;
-        let written = match emptied {
-            Some(Ok(())) => return Ok(Written::through(record)),
-            Some(Err(Failure::Reference(why))) => Written::postponing(
-                record,
-                format!("it empties {table} unless truncate.enabled is false, and {why}"),
-                Duration::MAX,
-            ),
-            Some(Err(failure)) => return Err(failure.into()),
-            None if own > record.offset => Written::until(own),
-            None => return Err(Error::retriable("the database has gone back in time, and gets its records again")),
-        };
-        self.database.run(D::ROLLBACK).await?;
-        Ok(written)
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Deletes all rows in the open transaction. `affected` are the tables whose marks that renews.
+    async fn empty(&mut self, table: &str, affected: &BTreeSet<String>) -> Result<(), Failure> {
+        let Some(target) = self.describe(table).await.map_err(Failure::Other)? else { return Ok(()) };
+        let statement = target.truncation();
+        if let Some(guard) = &statement.guard
+            && !self.database.query(guard, Vec::new()).await?.is_empty()
+        {
+            return Err(Failure::Reference(CASCADES.to_owned()));
+        }
+        self.database.run(&statement.sql).await?;
+        for table in affected {
+            marks::renew(&mut self.database, table).await?;
+        }
+        Ok(())
     }
 }
 
 /// Other producers have no such header. Neither has a tombstone, which adds no row.
 fn sender_of(record: &Record) -> Option<&str> {
-    let named = record.header(header::SENDER).and_then(|name| str::from_utf8(name).ok());
-    named.or((!record.value.value.is_null()).then_some("unknown"))
+    record.sender().or((!record.value.value.is_null()).then_some("unknown"))
+}
+
+fn reject_truncation(record: &Record, why: &str) -> Written {
+    Written::rejecting(
+        record,
+        format!("its source's table was truncated, and {why}. truncate.enabled=false skips that"),
+    )
 }
 
 fn gone(table: &str) -> String {

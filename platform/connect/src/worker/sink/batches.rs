@@ -99,6 +99,15 @@ impl Batches {
         DECODED_FACTOR * self.bytes_max
     }
 
+    pub(super) fn linger(&self) -> Duration {
+        self.linger
+    }
+
+    /// When the partition's batch has waited long enough. `None` if it has no batch.
+    pub(super) fn due_at(&self, partition: &Key) -> Option<Instant> {
+        self.all.get(partition).map(|batch| batch.due_at)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.all.len()
     }
