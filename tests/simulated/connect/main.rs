@@ -3,6 +3,7 @@
 //! The other systems are restored and fail over. Every row must arrive once and in order, and all tasks must run after the faults. This test must find the
 //! planted bugs whose names begin with `connect-`.
 
+mod lake;
 mod models;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -12,6 +13,7 @@ use kauri_connect::{Config, Connectors, Setup, State, Target, Worker};
 use kauri_sim_services::{Instance, Run, Simulation};
 use tokio::time::sleep;
 
+use self::lake::{LakeSink, TableSource};
 use self::models::{KEYS, LedgerSource, ModelSink, ModelSource, ROWS, WORLD, is_malformed, is_refused, text_of};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -34,10 +36,11 @@ enum Change {
 }
 
 /// The connectors with their tasks, at the start and at the end.
-const CONNECTORS: [(&str, usize); 5] = [("left", 1), ("right", 1), ("ledger", 1), ("exact", 2), ("plain", 2)];
+const CONNECTORS: [(&str, usize); 7] =
+    [("table", 1), ("lake", 2), ("left", 1), ("right", 1), ("ledger", 1), ("exact", 2), ("plain", 2)];
 /// How many rows are lost by the target of the exact sink, and by the ledger, when the sources have so many.
 const SETBACKS: [(i64, usize, i64); 4] = [(60, 2, 9), (130, 25, 0), (200, 1, 70), (280, 1000, 3)];
-const CHANGES: [Change; 17] = [
+const CHANGES: [Change; 19] = [
     Change::Put("exact", 4),
     Change::Restart("right"),
     Change::Set("right", Target::Paused),
@@ -48,6 +51,7 @@ const CHANGES: [Change; 17] = [
     Change::DeleteGroup("exact"),
     Change::Set("exact", Target::Running),
     Change::Set("plain", Target::Running),
+    Change::Put("lake", 1),
     Change::Delete("left"),
     Change::Put("left", 1),
     Change::ExpectWarning("plain"),
@@ -55,6 +59,7 @@ const CHANGES: [Change; 17] = [
     Change::Restart("exact"),
     Change::Put("exact", 2),
     Change::Put("plain", 2),
+    Change::Put("lake", 2),
 ];
 
 #[test]
@@ -63,6 +68,7 @@ fn every_row_arrives_once_and_in_order() {
         .topic("left", 3)
         .topic("right", 1)
         .topic("ledger", 2)
+        .topic("table", 3)
         .service("worker", 3, async |instance| work(instance).await)
         .service("rival", 2, async |instance| rival(instance).await)
         .service("database", 1, async |_| insert_rows().await)
@@ -73,7 +79,8 @@ fn every_row_arrives_once_and_in_order() {
 }
 
 async fn worker(name: &str) -> Result<Worker> {
-    let setup = Setup::new(Connectors::default().source::<ModelSource>().source::<LedgerSource>().sink::<ModelSink>());
+    let sources = Connectors::default().source::<ModelSource>().source::<LedgerSource>().source::<TableSource>();
+    let setup = Setup::new(sources.sink::<ModelSink>().sink::<LakeSink>());
     Ok(setup.distributed(Builder::from_env()?, "workers", name).await?)
 }
 
@@ -112,6 +119,7 @@ async fn insert_rows() -> Result {
         let insert = |world: &mut models::World| {
             if let Some((_, in_target, in_ledger)) = SETBACKS.into_iter().find(|(at, ..)| *at == world.rows) {
                 world.rewind_target(in_target);
+                world.lake.roll_back(in_target);
                 world.forks.push(world.rows - in_ledger);
             }
             world.rows += 1;
@@ -125,6 +133,17 @@ fn config(name: &str, tasks: usize) -> Config {
     let mut config = vec![("name", name.to_owned()), ("tasks.max", tasks.to_string())];
     if SOURCES.contains(&name) {
         config.push(("connector.class", "model-source".to_owned()));
+    } else if name == "table" {
+        config.push(("connector.class", "table-source".to_owned()));
+    } else if name == "lake" {
+        config.extend([
+            ("connector.class", "lake-sink".to_owned()),
+            ("topics", "table".to_owned()),
+            ("batch.size", "3".to_owned()),
+            ("linger.ms", "2000".to_owned()),
+            ("errors.tolerance", "all".to_owned()),
+            ("errors.deadletterqueue.topic.name", "lake-dead".to_owned()),
+        ]);
     } else if name == "ledger" {
         config.extend([
             ("connector.class", "ledger-source".to_owned()),
@@ -178,7 +197,10 @@ async fn operate() -> Result {
         }
         WORLD.call_sync(|world| world.changes += 1).ok();
     }
-    while !(sinks_are_done(&client).await? && WORLD.lock().sees_all_run == [true; 3] && ledger_is_read(&client).await?)
+    while !(sinks_are_done(&client).await?
+        && WORLD.lock().sees_all_run == [true; 3]
+        && ledger_is_read(&client).await?
+        && lake_is_done(&client).await?)
     {
         // It knows of a failover only from the task's state.
         if WORLD.lock().sees_ledger_fail {
@@ -201,6 +223,18 @@ fn all_tasks_run(worker: &Worker) -> bool {
         statuses.len() == *tasks
             && statuses.iter().all(|status| status.state == State::Running && status.trace.is_none())
     })
+}
+
+/// Whether the lake has the last row, and its sink shows no lag.
+async fn lake_is_done(client: &Client) -> Result<bool> {
+    if !WORLD.lock().lake.has_last_row() {
+        return Ok(false);
+    }
+    let offsets = client.admin().offsets("table").await?;
+    let committed = client.admin().group_offsets("connect-lake").await?;
+    Ok(offsets.into_iter().all(|(index, it)| {
+        committed.get(&("table".into(), index)) == Some(&it.end) && WORLD.lock().lake.position(index) == it.end
+    }))
 }
 
 /// Whether its topic has the last row.
@@ -238,6 +272,7 @@ async fn sinks_are_done(client: &Client) -> Result<bool> {
 }
 
 fn check(run: &Run) {
+    WORLD.lock().lake.check();
     let number = |bytes: &[u8]| -> i64 { str::from_utf8(bytes).unwrap().trim_start_matches("row ").parse().unwrap() };
     let ledger = (0..ROWS).map(|row| (row.to_string(), WORLD.lock().ledger_row(row).to_string()));
     assert_eq!(run.table("ledger"), ledger.collect(), "the topic has rows that the ledger has lost");

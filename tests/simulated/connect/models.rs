@@ -32,6 +32,7 @@ pub(crate) struct World {
     positions: BTreeMap<Partition, i64>,
     /// The rows that the ledger had when each of its later timelines began. Each is a failover to a standby that was behind.
     pub(crate) forks: Vec<i64>,
+    pub(crate) lake: crate::lake::Lake,
     /// How many of its changes the operator has made.
     pub(crate) changes: usize,
     /// Whether each worker reports that all tasks run.
@@ -76,7 +77,7 @@ pub(crate) fn text_of(row: i64) -> String {
     if is_malformed(row) { format!("row {row}") } else { row.to_string() }
 }
 
-async fn call<R: 'static>(effect: impl FnOnce(&mut World) -> R + 'static) -> Result<R> {
+pub(crate) async fn call<R: 'static>(effect: impl FnOnce(&mut World) -> R + 'static) -> Result<R> {
     WORLD.call(effect).await.map_err(|_| Error::retriable("the other system did not respond"))
 }
 
