@@ -207,7 +207,7 @@ class MySql(Database):
         self.sql(f"CREATE USER cdc IDENTIFIED BY '{PASSWORD}'")
         self.sql("GRANT ALL ON shop.* TO cdc")
         self.sql("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
-        for table in "events_statements_summary_by_digest", "events_statements_summary_global_by_event_name", "events_statements_current", "variables_by_thread":
+        for table in "events_statements_summary_by_digest", "variables_by_thread":
             self.sql(f"GRANT SELECT ON performance_schema.{table} TO cdc")
 
 

@@ -222,6 +222,10 @@ def until_warned(worker, name, words):
     until(f"{name} warns of '{words}'", lambda: any(words in str(task.get("warnings")) for task in worker.tasks(name)))
 
 
+def until_noted(worker, name, words):
+    until(f"{name} has a note about '{words}'", lambda: any(words in str(task.get("notes")) for task in worker.tasks(name)))
+
+
 def until_healthy(worker, name):
     until(f"{name} has no warning", lambda: {(task["state"], *(task.get("warnings") or [])) for task in worker.tasks(name)} == {("RUNNING",)})
 

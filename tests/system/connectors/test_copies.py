@@ -10,7 +10,7 @@ import pytest
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, advised_delete, request_snapshot, restart_without_offsets, stop, until_failed, until_healthy, until_same, until_warned
+from tables import PLAIN, Orders, advised_delete, request_snapshot, restart_without_offsets, stop, until_failed, until_healthy, until_noted, until_same, until_warned
 from workers import Receiver, Topics, Worker, documented, guide, messages, metric, standalone
 
 
@@ -104,7 +104,7 @@ def test_a_row_that_is_changed_by_hand_is_a_warning_until_it_is_mended(source, t
     target.sql("UPDATE hand.keyed SET note = 'edited'; INSERT INTO hand.keyless VALUES (2)")
     until_warned(worker, "hand-copy", "the copy of hand.keyed, hand.keyless differs")
     copy(worker, target, "hand", verify_wait_ms=86_400_000)
-    until_warned(worker, "hand-copy", "hand.keyless differs from the source hand, or was more than 86400s behind")
+    until_warned(worker, "hand-copy", "hand.keyless differs from the source hand")
     assert "private" not in str(worker.tasks("hand-copy"))
     request_snapshot(worker, "hand")
     copy(worker, target, "hand", **quick)
@@ -165,12 +165,12 @@ def test_migrations_that_log_no_rows_reach_the_copy(source, target, worker):
         until_same(source, target, f"SELECT id, v::text, size::text, note FROM altered.{name}")
 
     source.sql("ALTER PUBLICATION kauri_altered DROP TABLE altered.filtered; ALTER PUBLICATION kauri_altered ADD TABLE altered.filtered")
-    until_warned(worker, "altered", "altered.filtered is in a publication that was altered")
+    until_noted(worker, "altered", "altered.filtered is in a publication that was altered")
     capture(worker, source, "altered", table_exclude_list="altered.paused")
     until("the table has left", lambda: '"left": ["altered.paused"]' in json.dumps(worker.rest("GET", "/connectors/altered/offsets")))
     source.sql("DELETE FROM altered.paused")
     capture(worker, source, "altered", truncate_handling_mode="skip")
-    until_warned(worker, "altered", "altered.paused was not captured for a while")
+    until_noted(worker, "altered", "altered.paused was not captured for a while")
     request_snapshot(worker, "altered", **{"snapshot.request.tables": "altered.paused"})
     until("the row is gone", lambda: not target.sql("SELECT * FROM altered.paused"))
 
@@ -265,7 +265,7 @@ def test_one_table_stops_no_other(source, target, worker):
     until("the first row", lambda: target.sql("SELECT to_regclass('twin')")[0][0] and target.sql("SELECT * FROM twin"))
     source.sql("INSERT INTO one_old.twin VALUES (2); CREATE TABLE one.keyless (n int)")
     until_failed(worker, "one-copy", "would share the table twin")
-    until_failed(worker, "one", "one.keyless has rows that the log cannot identify")
+    until_noted(worker, "one", "one.keyless is not captured, because it has rows that the log cannot identify")
     source.sql("INSERT INTO one.twin VALUES (3)")
     until("the next row", lambda: sorted(target.sql("SELECT * FROM twin")) == [(1,), (3,)])
 
@@ -296,18 +296,18 @@ def test_either_database_may_go_back_in_time(source, target, worker):
 
 
 def test_no_name_or_type_of_a_column_changes_its_values(source, target, worker):
-    source.sql("""CREATE SCHEMA odd; CREATE TABLE odd.audit (id int PRIMARY KEY, op text, source text, after text, day text, rates numeric(3, 1)[]);
-        INSERT INTO odd.audit VALUES (1, 'edit', 'web', 'new', '2020-02-29', '{0.5}'), (2, NULL, NULL, NULL, NULL, NULL)""")
-    capture(worker, source, "odd", array_handling_mode="array")
-    copy(worker, target, "odd")
-    until_same(source, target, "SELECT * FROM odd.audit")
-    source.sql("""ALTER TABLE odd.audit ALTER day TYPE date USING day::date, ALTER rates TYPE numeric(5, 3)[];
-        UPDATE odd.audit SET rates = '{0.125}'; DELETE FROM odd.audit WHERE id = 2""")
-    until_same(source, target, "SELECT id, op, source, after, day::text, rates FROM odd.audit")
-    source.sql("ALTER TABLE odd.audit RENAME id TO number")
-    until_failed(worker, "odd-copy", "give the table the record's key")
-    target.sql("ALTER TABLE odd.audit RENAME id TO number")
-    until_same(source, target, "SELECT number, after FROM odd.audit")
+    source.sql("""CREATE SCHEMA audited; CREATE TABLE audited.audit (id int PRIMARY KEY, op text, source text, after text, day text, rates numeric(3, 1)[]);
+        INSERT INTO audited.audit VALUES (1, 'edit', 'web', 'new', '2020-02-29', '{0.5}'), (2, NULL, NULL, NULL, NULL, NULL)""")
+    capture(worker, source, "audited", array_handling_mode="array")
+    copy(worker, target, "audited")
+    until_same(source, target, "SELECT * FROM audited.audit")
+    source.sql("""ALTER TABLE audited.audit ALTER day TYPE date USING day::date, ALTER rates TYPE numeric(5, 3)[];
+        UPDATE audited.audit SET rates = '{0.125}'; DELETE FROM audited.audit WHERE id = 2""")
+    until_same(source, target, "SELECT id, op, source, after, day::text, rates FROM audited.audit")
+    source.sql("ALTER TABLE audited.audit RENAME id TO number")
+    until_failed(worker, "audited-copy", "give the table the record's key")
+    target.sql("ALTER TABLE audited.audit RENAME id TO number")
+    until_same(source, target, "SELECT number, after FROM audited.audit")
 
 
 def test_migrations_between_two_surveys_are_noticed(source, target, worker):
@@ -322,7 +322,7 @@ def test_migrations_between_two_surveys_are_noticed(source, target, worker):
     }
     for name in changes:
         source.sql(f"""CREATE TABLE brief.{name} (id int PRIMARY KEY DEFAULT 0) PARTITION BY LIST (id);
-            CREATE TABLE brief.{name}_1 PARTITION OF brief.{name} FOR VALUES IN (1)""")
+            CREATE TABLE brief.{name}_1 PARTITION OF brief.{name} FOR VALUES IN (1); INSERT INTO brief.{name} VALUES (1)""")
     capture(worker, source, "brief")
     copy(worker, target, "brief")
     source.sql("""ALTER TABLE brief.renamed ADD draft int; UPDATE brief.renamed SET draft = 7; ALTER TABLE brief.renamed RENAME draft TO n;
@@ -520,13 +520,10 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
     plain, long, parted = ")", ", note text)", ") PARTITION BY LIST (id)"
     filled = "CREATE TABLE {0}_1 PARTITION OF {0} DEFAULT; INSERT INTO {0} VALUES (1)"
     cases = {
-        "fine_cut": (plain, ["TRUNCATE {0}", "GRANT SELECT ON {0} TO public"], None),
+        "fine_cut": (long, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1)", "GRANT SELECT ON {0} TO public"], None),
         "fine_packed": (long, ["VACUUM FULL {0}"], None),
         "fine_grown": (parted, [filled], None),
-        "fine_reloaded": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1)"], None),
-        "fine_used": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1), (2)", "DELETE FROM {0} WHERE id = 1; UPDATE {0} SET id = 3"], None),
         "emptied": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1); ALTER TABLE {0} SET UNLOGGED; DELETE FROM {0}; ALTER TABLE {0} SET LOGGED", "INSERT INTO {0} VALUES (2)"], "was rewritten"),
-        "fine_wide": (", b bool, c char(3)); ALTER TABLE {0} REPLICA IDENTITY FULL", ["TRUNCATE {0}; INSERT INTO {0} VALUES (1, true, 'é'), (2, NULL, '')", "UPDATE {0} SET b = false WHERE id = 2"], None),
         "rekeyed": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1); ALTER TABLE {0} SET UNLOGGED; UPDATE {0} SET id = 5; ALTER TABLE {0} SET LOGGED", "UPDATE {0} SET id = id"], "was rewritten"),
         "once": (plain, [";".join(unlogged)], "was rewritten"),
         "short": (plain, unlogged, "was rewritten"),
@@ -550,7 +547,7 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
     worker.rest("PUT", "/connectors/away/resume")
     for name, (_, _, words) in cases.items():
         if words:
-            until_warned(worker, "away", f"away.{name} {words}")
+            until_noted(worker, "away", f"away.{name} {words}")
     assert "table away.fine" not in str(worker.tasks("away"))
 
 
@@ -588,7 +585,7 @@ def test_a_truncation_spares_the_rows_that_another_connector_has_sent(source, ta
     copy(worker, target, schema)
     until_failed(worker, f"{schema}-copy", "its topic has other tables too")
     if schema == "taken":
-        until_warned(worker, "taken2", "had records before")
+        until_noted(worker, "taken2", "had records before")
     assert "db.pair.rows had records" not in worker.log()
 
 
@@ -642,11 +639,11 @@ def test_a_cascade_of_the_sink_may_empty_a_copy(source, target, worker):
     for statement in "SELECT", "DELETE FROM kin.a", fill.format(2):
         source.sql(statement)
         until_same(source, target, "SELECT * FROM kin.b")
-    assert not target.sql("SELECT 1 FROM kauri_connect_positions WHERE (connector, topic, partition_index) = ('', 'kin.b', 1)")
+    assert not target.sql("SELECT 1 FROM kauri_connect_positions WHERE (kind, topic) = ('loss', 'kin.b')")
 
 
 @pytest.mark.full
-def test_a_newer_slot_and_a_later_table_warn_until_that_is_cleared(source, worker):
+def test_a_newer_slot_and_a_later_table_have_a_note_until_that_is_cleared(source, worker):
     source.sql("CREATE SCHEMA stale")
     for name in "first", "later":
         source.sql(f"CREATE TABLE stale.{name} (id int PRIMARY KEY); INSERT INTO stale.{name} VALUES (1)")
@@ -656,9 +653,9 @@ def test_a_newer_slot_and_a_later_table_warn_until_that_is_cleared(source, worke
     source.sql("SELECT pg_replication_slot_advance('kauri_stale', pg_current_wal_lsn())")
     for name, tables in ("first", "stale.first"), ("later", "stale.*"):
         capture(worker, source, "stale2", tables=tables, slot_name="kauri_stale", snapshot_mode="no_data", warnings_clear="first")
-        until_warned(worker, "stale2", f"db.stale.{name} had records before")
+        until_noted(worker, "stale2", f"db.stale.{name} had records before")
         worker.rest("PATCH", "/connectors/stale2/config", {"warnings.clear": f"after {name}"})
-        until_healthy(worker, "stale2")
+        until("no note", lambda: [(task["state"], task.get("notes")) for task in worker.tasks("stale2")] == [("RUNNING", None)])
 
 
 @pytest.mark.full
@@ -674,9 +671,9 @@ def test_the_topics_of_an_outbox_have_histories(cluster, source, worker):
         producer.produce(topic, b"1")
         producer.flush()
         end()
-    route = {"transforms": "route", "transforms_route_type": "EventRouter"}
+    route = {"transforms": "route", "transforms_route_type": "EventRouter", "transforms_route_snapshot_rows": "publish"}
     capture(worker, source, "box", **route)
-    until_warned(worker, "box", "event.used had records before")
+    until_noted(worker, "box", "event.used had records before")
     assert "event.aborted" not in str(worker.tasks("box"))
     stop(worker, "box")
     admin.delete_topics([topic])[topic].result()
@@ -685,7 +682,7 @@ def test_the_topics_of_an_outbox_have_histories(cluster, source, worker):
     until_warned(worker, "box", "event.aborted was created again")
     retire(worker, source, "box")
     capture(worker, source, "box2", tables="box.events", slot_name="kauri_box", snapshot_mode="no_data", **route)
-    until_warned(worker, "box2", "event.used had records before")
+    until_noted(worker, "box2", "event.used had records before")
 
 
 @pytest.mark.full

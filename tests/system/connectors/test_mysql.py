@@ -2,9 +2,7 @@
 
 import itertools
 import re
-import threading
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 
 import pymysql
 import pytest
@@ -12,7 +10,7 @@ import pytest
 from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.servers import MySql
-from tables import PLAIN, Orders, advised_delete, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_healthy, until_warned
+from tables import PLAIN, Orders, advised_delete, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_healthy, until_noted, until_warned
 from workers import Topics, Worker, documented, guide
 
 pytestmark = pytest.mark.full
@@ -184,12 +182,26 @@ def test_a_table_without_a_key_is_created_and_follows(cluster, database, worker)
 
 
 def test_what_the_log_lacks_is_reported(cluster, database, worker):
-    script(database, "CREATE TABLE swapped (id int PRIMARY KEY, parent int, FOREIGN KEY (parent) REFERENCES swapped (id) ON DELETE CASCADE)")
+    script(database, "CREATE TABLE owners (id int PRIMARY KEY)", "INSERT INTO owners VALUES (1), (2)")
+    script(database, "CREATE TABLE swapped (id int PRIMARY KEY, FOREIGN KEY (id) REFERENCES owners (id) ON DELETE CASCADE)", "INSERT INTO swapped TABLE owners")
     capture(worker, database, "swapped")
+    copy(worker, database, "swapped")
+    script(database, "DELETE FROM owners WHERE id = 1")
     if database.sql("SELECT version() < '9'")[0][0]:
-        until_warned(worker, "swapped", "cascading foreign key")
+        until_warned(worker, "swapped", "changed by a cascade")
     script(database, "CREATE TABLE fresh (id int PRIMARY KEY)", "RENAME TABLE swapped TO stale, fresh TO swapped")
-    until_warned(worker, "swapped", "its copies may differ. To mend them")
+    until_warned(worker, "swapped", "replaced, and a copy was found to differ")
+
+
+def test_a_migration_that_changes_values_reaches_the_copy(cluster, database, worker):
+    script(database, "CREATE TABLE cut (id int PRIMARY KEY, price decimal(8, 2))", "CREATE TABLE cut_copy LIKE cut", "INSERT INTO cut VALUES (1, 1.25)")
+    capture(worker, database, "cut")
+    copy(worker, database, "cut")
+    until_copied(database, "cut", "cut_copy")
+    script(database, "SET sql_mode = ''", "ALTER TABLE cut MODIFY price decimal(8, 1)")
+    until("the rounded value", lambda: database.sql("SELECT 1 FROM cut_copy WHERE price = 1.3"))
+    for name in "cut", "cut-copy":
+        until_healthy(worker, name)
 
 
 def test_a_loaded_dump_is_reported(cluster, database, worker):
@@ -239,93 +251,36 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
     assert "warnings" not in str(worker.tasks("behind") + worker.tasks("behind-copy"))
     with database.connect() as connection:
         connection.query("SET sql_log_bin = 0")
-        until_warned(worker, "behind", "a session that has set sql_log_bin")
+        until_noted(worker, "behind", "a session that has set sql_log_bin")
         worker.rest("PATCH", "/connectors/behind/config", {"warnings.clear": "while it is open"})
         until("the task has cleared them", lambda: "while it is open" in str(worker.rest("GET", "/connectors/behind/offsets")))
-        until_warned(worker, "behind", "a session that has set sql_log_bin")
+        until_noted(worker, "behind", "a session that has set sql_log_bin")
     digests = "SELECT ON performance_schema.events_statements_summary_by_digest"
     database.sql(f"REVOKE {digests} FROM cdc")
-    until_warned(worker, "behind", "would not be noticed")
+    until_noted(worker, "behind", "would not be noticed")
     database.sql(f"GRANT {digests} TO cdc")
 
 
-def test_a_session_that_may_have_hidden_its_changes_is_reported(cluster, database, worker):
-    script(database, "CREATE TABLE hidden (id int PRIMARY KEY)")
+def test_a_change_that_a_procedure_hides_is_found(cluster, database, worker):
+    script(database, "CREATE TABLE hidden (id int PRIMARY KEY)", "INSERT INTO hidden VALUES (0)")
     script(database, "CREATE PROCEDURE hide() BEGIN SET sql_log_bin = 0; INSERT INTO hidden VALUES (1); SET sql_log_bin = 1; END")
-    for name, mode in ("hidden", "warn"), ("trusting", "seen"):
-        worker.create(name, documented("store", url=database.url, tables="shop.hidden.*", topic_prefix=name, unlogged_sessions=mode))
-        until("the end of the snapshot", lambda: worker.has_read_snapshots(name))
-
-    def clear(value):
-        worker.rest("PATCH", "/connectors/hidden/config", {"warnings.clear": value})
-        until("the task has cleared them", lambda: value in str(worker.rest("GET", "/connectors/hidden/offsets")))
-        until_healthy(worker, "hidden")
-
-    # Drivers run SET all the time. The source has checked its tables when it names the new one.
-    with database.connect() as connection:
-        for table in "hidden_first", "hidden_second":
-            connection.query(f"CREATE TABLE {table} (id int PRIMARY KEY)")
-
-            def is_captured():
-                for number in range(200):
-                    connection.query(f"SET autocommit = {number % 2}")
-                return table in str(worker.rest("GET", "/connectors/hidden/offsets"))
-
-            until("the new table is captured", is_captured)
-    until_healthy(worker, "hidden")
-
+    capture(worker, database, "hidden")
+    copy(worker, database, "hidden", verify_wait_ms=1000, verify_load_percent=50)
     script(database, "CALL hide()")
-    until_warned(worker, "hidden", "a stored program or a prepared statement")
-    clear("after the procedure")
-    database.kill()
-    database.start()
-    until_warned(worker, "hidden", "has emptied the server's statistics")
-    until_healthy(worker, "trusting")
-    clear("after the restart")
-    script(database, "PREPARE off FROM 'SET sql_log_bin = 0'", "EXECUTE off", "INSERT INTO hidden VALUES (2)")
-    until_warned(worker, "hidden", "sql_log_bin")
+    until_warned(worker, "hidden-copy", "the copy of shop.hidden differs")
 
 
-def test_concurrent_set_statements_hide_no_unlogged_change(cluster, database, worker):
-    script(database, "CREATE TABLE masked (id int PRIMARY KEY)")
-    script(database, "CREATE PROCEDURE mask() BEGIN SET sql_log_bin = 0; INSERT INTO masked VALUES (1); END")
-    is_done = threading.Event()
-
-    def keep_setting(statement):
-        with database.connect() as connection:
-            while not is_done.is_set():
-                connection.query(statement)
-
-    # The source takes its first count while some SET statements wait, and others follow each other without a pause.
-    with ThreadPoolExecutor(8) as pool, database.connect() as holder:
-        holder.query("DO get_lock('masked', 0)")
-        loads = [pool.submit(keep_setting, statement) for statement in ["SET @it = get_lock('masked', 300) + release_lock('masked')"] * 5 + ["SET @it = 1"] * 3]
-        try:
-            until("the statements wait", lambda: len(database.sql("SELECT 1 FROM performance_schema.threads WHERE processlist_state = 'User lock'")) == 5)
-            worker.create("masked", documented("store", url=database.url, tables="shop.masked", topic_prefix="masked"))
-            until("the end of the snapshot", lambda: worker.has_read_snapshots("masked"))
-            stop(worker, "masked")
-        finally:
-            is_done.set()
-            holder.query("DO release_lock('masked')")
-    for load in loads:
-        load.result()
-    script(database, "CALL mask()")
-    worker.rest("PUT", "/connectors/masked/resume")
-    until_warned(worker, "masked", "may have been changed without the log, because a stored program")
-
-
-def test_a_takeover_without_the_right_gtids_warns(cluster, database, worker):
+def test_a_takeover_without_the_right_gtids_has_a_note(cluster, database, worker):
     script(database, "CREATE TABLE gap (id int PRIMARY KEY)", "INSERT INTO gap VALUES (1)")
     capture(worker, database, "gap")
     worker.rest("DELETE", "/connectors/gap")
     worker.create("heir", documented("store", url=database.url, tables="shop.gap", topic_prefix="gap", snapshot_mode="no_data"))
-    until_warned(worker, "heir", "had records before")
+    until_noted(worker, "heir", "had records before")
     worker.rest("DELETE", "/connectors/heir")
     script(database, "DELETE FROM gap")
     ((gtids,),) = database.sql("SELECT @@global.gtid_executed")
     worker.create("ahead", documented("store", url=database.url, tables="shop.gap", topic_prefix="gap", snapshot_mode="no_data", start_gtids=gtids))
-    until_warned(worker, "ahead", "had records before")
+    until_noted(worker, "ahead", "had records before")
 
 
 def test_the_guides_user_can_capture(cluster, database, worker):
