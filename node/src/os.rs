@@ -242,21 +242,45 @@ impl ProcessGroup {
     }
 }
 
+/// Where the input and the output of a [`ProcessTree`] go.
+pub enum Streams {
+    /// It has no input, and writes both outputs to this file.
+    Log(File),
+    /// It has those of this process.
+    Inherited,
+    /// As `Inherited`. It also stays in this process's group, because only that group may read the terminal.
+    Terminal,
+}
+
+/// A signal that asks a process to end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EndSignal {
+    /// SIGINT.
+    Interrupt,
+    /// SIGTERM.
+    Terminate,
+    /// SIGHUP.
+    HangUp,
+}
+
 impl ProcessTree {
     const VARIABLE: &str = "KAURI_PROCESS_TREE";
 
-    /// Starts a program that writes both of its outputs to `log`. A variable without a value is removed.
+    /// Starts a program. A variable without a value is removed.
     pub fn start(
         program: &str,
         arguments: &[String],
         variables: &[(&str, Option<&str>)],
-        log: File,
+        streams: Streams,
     ) -> io::Result<Self> {
         // Orphans then stay descendants of this process.
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.args(arguments);
+        if let Streams::Log(log) = &streams {
+            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
+        }
         for (name, value) in variables {
             match value {
                 Some(value) => command.env(name, value),
@@ -264,13 +288,24 @@ impl ProcessTree {
             };
         }
         let mut guard = Command::new("/bin/sh")
-            .args(["-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0"])
+            .args(["-c", "trap '' HUP INT TERM; read -r command; read -r line; kill -s KILL $command 0"])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
             .stdin(Stdio::piped())
             .process_group(0)
             .spawn()?;
-        command.env(Self::VARIABLE, guard.id().to_string()).process_group(guard.id().cast_signed());
+        command.env(Self::VARIABLE, guard.id().to_string());
+        if !matches!(streams, Streams::Terminal) {
+            command.process_group(guard.id().cast_signed());
+        }
         match command.spawn() {
-            Ok(command) => Ok(Self { guard, command }),
+            Ok(command) => {
+                let mut tree = Self { guard, command };
+                // The command may be outside of the guard's group.
+                let input = tree.guard.stdin.as_mut().expect("the guard's input is a pipe");
+                io::Write::write_all(input, format!("{}\n", tree.command.id()).as_bytes())?;
+                Ok(tree)
+            }
             // Waiting closes the guard's input.
             Err(error) => guard.wait().and(Err(error)),
         }
@@ -279,6 +314,21 @@ impl ProcessTree {
     /// How the command itself has ended, if it has.
     pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.command.try_wait()
+    }
+
+    /// Sends each process the signal once, because many programs give up their cleanup at a second one.
+    pub fn ask_to_end(&self, signal: EndSignal) {
+        let signal = match signal {
+            EndSignal::Interrupt => Signal::INT,
+            EndSignal::Terminate => Signal::TERM,
+            EndSignal::HangUp => Signal::HUP,
+        };
+        let command = Pid::from_child(&self.command);
+        let others = self.members().into_iter().filter(|member| *member != command);
+        for process in [command].into_iter().chain(others) {
+            // It may have ended meanwhile.
+            kill_process(process, signal).ok();
+        }
     }
 
     /// Stops the program and its children with SIGSTOP.

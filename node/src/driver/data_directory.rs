@@ -76,7 +76,7 @@ impl DataDirectory {
 
     /// Opens a directory that is removed before the process exits. Its files survive a node restart but not a power
     /// loss: they are never synced, and new ones are sparse.
-    pub(crate) fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {
+    pub fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {
         fs::create_dir_all(path).map_err(|error| DataDirectoryError::Unusable { path: path.to_owned(), error })?;
         Ok(Self { is_temporary: true, ..Self::open(path)? })
     }

@@ -3,16 +3,19 @@
 //! Invariant: like TCP, a cut buffers link traffic and delivers it in order on healing, so open links have no gaps.
 
 use std::{
+    io,
     panic::RefUnwindSafe,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
 };
 
 use kauri_core::{
+    config::NodeConfig,
     io::{Effects, Input, Urgency},
+    shard::Shard,
     time::{Monotonic, Now},
 };
 
-use crate::driver::Core;
+use crate::driver::{Core, Node, NodeSetup};
 
 /// Sees what passes between the nodes and their drivers, and may delay or drop it. It runs on the cores' threads.
 pub trait Interceptor: RefUnwindSafe + Send + Sync {
@@ -25,11 +28,28 @@ pub trait Interceptor: RefUnwindSafe + Send + Sync {
     fn effects(&self, node: i32, effects: &mut Effects);
 }
 
+/// Starts a node that obeys the switches, and shows its traffic to the interceptor.
+///
+/// # Errors
+/// As [`Node::start`].
+pub fn start_faulty(
+    setup: NodeSetup,
+    config: NodeConfig,
+    switches: Arc<Switches>,
+    interceptor: Option<Arc<dyn Interceptor>>,
+) -> io::Result<Node> {
+    let logger = setup.logger.clone();
+    Node::start(setup, move || {
+        let core = Intercepted { node: config.node.0, core: Shard::new(config, logger), interceptor };
+        Faulty::new(core, switches)
+    })
+}
+
 /// A core behind an optional [`Interceptor`].
-pub(super) struct Intercepted<C> {
-    pub(super) core: C,
-    pub(super) node: i32,
-    pub(super) interceptor: Option<Arc<dyn Interceptor>>,
+struct Intercepted<C> {
+    core: C,
+    node: i32,
+    interceptor: Option<Arc<dyn Interceptor>>,
 }
 
 impl<C: Core> Core for Intercepted<C> {
@@ -54,26 +74,26 @@ impl<C: Core> Core for Intercepted<C> {
 
 /// The faults injected into one run of a node. The test cluster sets them, and the core's thread applies them.
 #[derive(Debug, Default)]
-pub(super) struct Switches {
+pub struct Switches {
     faults: Mutex<Faults>,
     changed: Condvar,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Faults {
-    pub(super) is_paused: bool,
-    pub(super) is_cut_off: bool,
+pub struct Faults {
+    pub is_paused: bool,
+    pub is_cut_off: bool,
     /// The core ignores all further inputs, including queued ones.
-    pub(super) is_killed: bool,
+    pub is_killed: bool,
 }
 
 impl Switches {
-    pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {
+    pub fn set(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.lock());
         self.changed.notify_all();
     }
 
-    pub(super) fn faults(&self) -> Faults {
+    pub fn faults(&self) -> Faults {
         *self.lock()
     }
 
@@ -88,7 +108,7 @@ impl Switches {
 }
 
 /// A core that obeys [`Switches`].
-pub(super) struct Faulty<C> {
+struct Faulty<C> {
     core: C,
     switches: Arc<Switches>,
     held_inputs: Vec<Input>,
@@ -97,7 +117,7 @@ pub(super) struct Faulty<C> {
 }
 
 impl<C: Core> Faulty<C> {
-    pub(super) fn new(core: C, switches: Arc<Switches>) -> Self {
+    fn new(core: C, switches: Arc<Switches>) -> Self {
         Self { core, switches, held_inputs: Vec::new(), held_effects: Effects::default() }
     }
 }

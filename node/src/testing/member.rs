@@ -8,16 +8,13 @@ use std::{
     thread,
 };
 
-use kauri_core::{
-    config::{Listener, NodeConfig, SecurityProtocol},
-    shard::Shard,
-};
+use kauri_core::config::{Listener, NodeConfig, SecurityProtocol};
 use slog::{Logger, error, info, o};
 
 use super::{
     Error,
     builder::Interception,
-    faults::{Faults, Faulty, Intercepted, Interceptor, Switches},
+    faults::{Faults, Interceptor, Switches, start_faulty},
     port::Port,
 };
 use crate::{
@@ -91,13 +88,8 @@ impl Member {
             logger: self.logger.clone(),
         };
         let switches = Arc::<Switches>::default();
-        let (logger, core_switches) = (self.logger.clone(), Arc::clone(&switches));
         let interceptor = self.interceptor.clone();
-        let new_core = move || {
-            let core = Intercepted { node: config.node.0, core: Shard::new(config, logger), interceptor };
-            Faulty::new(core, core_switches)
-        };
-        let node = outside_runtime(|| Node::start(setup, new_core))?;
+        let node = outside_runtime(|| start_faulty(setup, config, Arc::clone(&switches), interceptor))?;
         *running = Some(Running { node, switches });
         Ok(())
     }

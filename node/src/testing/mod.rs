@@ -30,10 +30,13 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 pub use self::builder::Builder;
-// Only for `kauri fault-test`.
 use self::member::Member;
+// Only for `kauri fault-test` and `kauri dev`.
 #[doc(hidden)]
-pub use self::{builder::Interception, faults::Interceptor};
+pub use self::{
+    builder::Interception,
+    faults::{Faults, Interceptor, Switches, start_faulty},
+};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     settings::SettingsError,
