@@ -17,9 +17,9 @@ mod configs;
 mod console;
 mod consume;
 mod dev;
-mod dev_nodes;
 mod doctor;
 mod failure;
+mod fault;
 mod fault_test;
 mod group;
 mod key;
@@ -94,6 +94,7 @@ enum Command {
     Schema(schema::SchemaCommand),
     Registry(registry::RegistryCommand),
     Bench(bench::Bench),
+    Fault(fault::FaultCommand),
     FaultTest(fault_test::FaultTest),
     Mirror(mirror::MirrorCommand),
     Backup(backup::BackupCommand),
@@ -116,6 +117,7 @@ enum Command {
 pub fn run() -> ExitCode {
     let line = CommandLine::parse();
     let result = match line.command {
+        Command::Dev(dev) if dev.has_command() => return dev.run_command(),
         Command::Dev(dev) => dev.run().map_err(running::restart_if_asked),
         Command::Server(server) => server.run().map_err(running::restart_if_asked),
         Command::Profile(profile) => profile.run(),
@@ -132,6 +134,7 @@ pub fn run() -> ExitCode {
         Command::Schema(schema) => schema.run(),
         Command::Registry(registry) => registry.run(),
         Command::Bench(bench) => bench.run(),
+        Command::Fault(command) => command.run(),
         Command::FaultTest(test) => test.run(),
         Command::Mirror(mirror) => mirror.run(),
         Command::Backup(backup) => backup.run(),
@@ -154,11 +157,15 @@ pub fn run() -> ExitCode {
         // The reader closed the pipe, as `head` does.
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
-            // If standard error is closed, the exit code still reports the failure.
-            drop(writeln!(io::stderr(), "kauri: {}{}", escaped(&failure.to_string(), LAYOUT), access::hint(&failure)));
+            print_failure(&failure);
             failure.exit_status().into()
         }
     }
+}
+
+fn print_failure(failure: &Failure) {
+    // If standard error is closed, the exit code still reports the failure.
+    drop(writeln!(io::stderr(), "kauri: {}{}", escaped(&failure.to_string(), LAYOUT), access::hint(failure)));
 }
 
 /// The control characters that our own output uses.

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
 
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use kauri::driver::{Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
 use kauri_console::Switch;
 use kauri_core::{
@@ -39,15 +40,26 @@ pub(crate) struct Running {
     removed: Option<mpsc::Sender<NodeId>>,
 }
 
-/// The console's requests to kill and start nodes, and what carries them out.
+/// What `kauri dev` adds to its nodes.
 pub(super) struct Switches<'a> {
+    /// The console's requests to kill and start nodes.
     pub(super) requests: Receiver<Switch>,
-    pub(super) apply_switch: &'a mut dyn FnMut(&mut Running, Switch),
+    pub(super) nodes: &'a mut dyn Switchable,
+    /// It runs once all nodes serve, and they stop when it ends. Signals are its business meanwhile.
+    pub(super) command: Option<LocalBoxFuture<'a, ()>>,
+}
+
+pub(super) trait Switchable {
+    fn apply_switch(&mut self, running: &mut Running, switch: Switch);
+
+    /// The nodes are about to be shut down.
+    fn prepare_stop(&mut self, running: &mut Running);
 }
 
 enum Event {
     Switch(Switch),
     Signal,
+    CommandEnded,
     Ended(NodeId, NodeEnd),
 }
 
@@ -82,9 +94,13 @@ impl Running {
     pub(crate) fn start(&mut self, config: NodeConfig, setup: NodeSetup) -> Result<(), Failure> {
         let node = config.node;
         let started = Node::start_shard(setup, config).map_err(Failure::System)?;
+        self.add(node, started);
+        Ok(())
+    }
+
+    pub(super) fn add(&mut self, node: NodeId, started: Node) {
         self.killed.remove(&node);
         self.nodes.push((node, started));
-        Ok(())
     }
 
     /// Ends a node as a crash would, and waits until its ports and its data directory are free.
@@ -109,8 +125,9 @@ impl Running {
                 Ok(None) => {}
                 // Outside of the runtime, because a node owns runtimes of its own.
                 Ok(Some(Event::Switch(switch))) => {
-                    (switches.as_mut().expect("a switch event has a handler").apply_switch)(&mut self, switch);
+                    switches.as_mut().expect("a switch event has a handler").nodes.apply_switch(&mut self, switch);
                 }
+                Ok(Some(Event::CommandEnded)) => break Ok(()),
                 Ok(Some(Event::Signal)) => {
                     info!(self.logger, "asked to stop");
                     break Ok(());
@@ -123,6 +140,10 @@ impl Running {
             }
             event = Ok(Some(runtime.block_on(self.next_event_or_switch(&mut signals, switches.as_mut()))));
         };
+        if let Some(Switches { nodes, command, .. }) = switches {
+            drop(command);
+            nodes.prepare_stop(&mut self);
+        }
         let result = watched.and(runtime.block_on(self.stop(&mut signals)));
         // The runtime has only watcher tasks, so there is nothing to wait for.
         runtime.shutdown_background();
@@ -174,10 +195,20 @@ impl Running {
     }
 
     async fn next_event_or_switch(&self, signals: &mut Signals, switches: Option<&mut Switches<'_>>) -> Event {
-        let (mut ends, has_killed) = (self.ends(), !self.killed.is_empty());
-        tokio::select! {
-            event = next_event(signals, &mut ends, has_killed) => event,
-            Some(switch) = async { switches?.requests.recv().await } => Event::Switch(switch),
+        let mut ends = self.ends();
+        let has_killed = !self.killed.is_empty();
+        let Some(Switches { requests, command, .. }) = switches else {
+            return next_event(signals, &mut ends, has_killed).await;
+        };
+        loop {
+            let event = tokio::select! {
+                event = next_event(signals, &mut ends, has_killed) => event,
+                Some(switch) = requests.recv() => Event::Switch(switch),
+                Some(()) = OptionFuture::from(command.as_mut()) => Event::CommandEnded,
+            };
+            if command.is_none() || !matches!(event, Event::Signal) {
+                return event;
+            }
         }
     }
 

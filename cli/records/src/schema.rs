@@ -100,7 +100,7 @@ impl Encoder {
     }
 
     /// Replaces the JSON of a key and a value by their records. JSON's null is Kafka's.
-    pub(crate) fn encode(&self, parts: [&mut Option<Bytes>; 2]) -> Result<(), Error> {
+    pub fn encode(&self, parts: [&mut Option<Bytes>; 2]) -> Result<(), Error> {
         for ((part, schema), message) in parts.into_iter().zip(&self.schemas).zip([None, self.message.as_deref()]) {
             let Some((json, schema)) = part.as_ref().zip(schema.as_ref()) else { continue };
             let value = Value::from_json(json).map_err(|error| Error::Record(format!("it is not JSON: {error}")))?;

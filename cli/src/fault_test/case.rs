@@ -6,7 +6,9 @@ use std::{fmt, str::FromStr};
 
 use kauri_core::{ids::NodeId, metadata::TopicName, rng::Rng};
 
-/// Each of these can also happen with Apache Kafka. None invents an error code.
+use crate::fault::ClusterFault;
+
+/// Each of these can also happen with Apache Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The sender stops as soon as its request is sent. The request is executed, and the sender is killed.
@@ -15,15 +17,17 @@ pub(super) enum Fault {
     KillBusy,
     /// The request is delayed and then lost, because its sender is killed.
     KillBefore,
-    /// The request is executed, and its connection breaks.
-    LoseResponse,
+    /// The sender gets SIGTERM, as in a deployment, while its request is slow or just after it has got input.
+    Terminate,
     /// The sender is suspended until its partitions have moved. Then its request arrives.
     Pause,
-    /// The request is executed, and the node is killed before it responds.
-    KillNode,
+    /// The input is written a second time, in a transaction that aborts.
+    AbortInput,
+    /// It meets the node that has got the request.
+    Cluster(ClusterFault),
 }
 
-/// A kind of request that stores something.
+/// A kind of request that stores something, or that brings input.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     Produce(String),
@@ -32,6 +36,8 @@ pub(super) enum Target {
     EndTxn,
     /// Also a ShareFetch that carries acknowledgements.
     ShareAcknowledge,
+    /// A Fetch or a ShareFetch whose response has input.
+    Fetch,
 }
 
 #[derive(Clone, Debug)]
@@ -51,15 +57,35 @@ pub(super) struct Selection {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 6] =
-        [Self::KillAfter, Self::KillBusy, Self::KillBefore, Self::LoseResponse, Self::Pause, Self::KillNode];
+    /// In the order of their cases.
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        let of_service =
+            [Self::KillAfter, Self::KillBusy, Self::KillBefore, Self::Terminate, Self::Pause, Self::AbortInput];
+        of_service.into_iter().chain(ClusterFault::ALL.map(Self::Cluster))
+    }
 
     pub(super) fn precedes_execution(self) -> bool {
-        matches!(self, Self::KillBefore | Self::Pause)
+        matches!(
+            self,
+            Self::KillBefore
+                | Self::Pause
+                | Self::Terminate
+                | Self::Cluster(ClusterFault::Fail | ClusterFault::CutOff | ClusterFault::MoveLeader)
+        )
     }
 
     pub(super) fn kills_after_execution(self) -> bool {
         matches!(self, Self::KillAfter | Self::KillBusy)
+    }
+
+    pub(super) fn can_meet(self, target: &Target) -> bool {
+        match self {
+            Self::KillAfter | Self::Terminate => true,
+            Self::KillBusy => *target == Target::OffsetCommit,
+            Self::AbortInput => *target == Target::Fetch,
+            Self::Cluster(ClusterFault::MoveLeader) => target.topic().is_some(),
+            Self::KillBefore | Self::Pause | Self::Cluster(_) => *target != Target::Fetch,
+        }
     }
 
     fn name(self) -> &'static str {
@@ -67,10 +93,20 @@ impl Fault {
             Self::KillAfter => "kill-after",
             Self::KillBusy => "kill-busy",
             Self::KillBefore => "kill-before",
-            Self::LoseResponse => "lose-response",
+            Self::Terminate => "terminate",
             Self::Pause => "pause",
-            Self::KillNode => "kill-node",
+            Self::AbortInput => "abort-input",
+            Self::Cluster(fault) => fault.name(),
         }
+    }
+}
+
+impl FromStr for Fault {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let unknown = || format!("the fault must be one of {}", Vec::from_iter(Self::all().map(Self::name)).join(", "));
+        Self::all().find(|fault| fault.name() == text).ok_or_else(unknown)
     }
 }
 
@@ -99,9 +135,16 @@ impl Case {
             Fault::KillAfter => "killed after",
             Fault::KillBusy => return "killed after a periodic OffsetCommit that followed new input".to_owned(),
             Fault::KillBefore => "killed before",
-            Fault::LoseResponse => "lost the response to",
+            Fault::Terminate => "SIGTERM at",
             Fault::Pause => "paused at",
-            Fault::KillNode => "node killed at",
+            Fault::AbortInput => return "aborted records in the input".to_owned(),
+            Fault::Cluster(ClusterFault::LoseResponse) => "lost the response to",
+            Fault::Cluster(ClusterFault::KillNode) => "node killed at",
+            Fault::Cluster(ClusterFault::HangNode) => "node hung at",
+            Fault::Cluster(ClusterFault::CutOff) => "node cut off at",
+            Fault::Cluster(ClusterFault::MoveLeader) => "leaders moved at",
+            Fault::Cluster(ClusterFault::Fail) => "an error for",
+            Fault::Cluster(ClusterFault::Delay) => "a late response to",
         };
         match &self.target {
             Target::Produce(topic) => format!("{fault} Produce {} to {topic}", self.occurrence),
@@ -112,6 +155,9 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.fault == Fault::AbortInput {
+            return f.write_str(self.fault.name());
+        }
         write!(f, "{}:{}:{}", self.fault.name(), self.target, self.occurrence)
     }
 }
@@ -120,7 +166,7 @@ impl Selection {
     /// Draws from the first half of the `count` requests of a run without faults. Another run may have fewer, and the
     /// service should have work left after the fault.
     pub(super) fn case(&self, seed: u64, count: u64) -> Case {
-        let mut rng = Rng::new(seed, NodeId(0), &self.target.to_string(), self.fault as u64);
+        let mut rng = Rng::new(seed, NodeId(0), &format!("{}:{}", self.fault.name(), self.target), 0);
         let first_half = if self.fault == Fault::KillBusy { 1 } else { count.div_ceil(2) };
         let occurrence = self.occurrence.unwrap_or_else(|| 1 + rng.below(first_half));
         Case { fault: self.fault, target: self.target.clone(), occurrence }
@@ -132,22 +178,22 @@ impl FromStr for Selection {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.split(':').collect();
-        let fault = Fault::ALL.into_iter().find(|fault| fault.name() == parts[0]);
-        let fault =
-            fault.ok_or_else(|| format!("must begin with one of {}", Fault::ALL.map(Fault::name).join(", ")))?;
+        let fault: Fault = parts[0].parse()?;
         let (target, rest) = match &parts[1..] {
             ["Produce", topic, rest @ ..] => (Target::Produce(topic_name(topic)?), rest),
+            rest @ [] if fault == Fault::AbortInput => (Target::Fetch, rest),
+            ["Fetch", rest @ ..] => (Target::Fetch, rest),
             ["OffsetCommit", rest @ ..] => (Target::OffsetCommit, rest),
             ["TxnOffsetCommit", rest @ ..] => (Target::TxnOffsetCommit, rest),
             ["EndTxn", rest @ ..] => (Target::EndTxn, rest),
             ["ShareAcknowledge", rest @ ..] => (Target::ShareAcknowledge, rest),
             _ => {
-                let requests = ":Produce:TOPIC, :OffsetCommit, :TxnOffsetCommit, :EndTxn or :ShareAcknowledge";
+                let requests = ":Fetch, :Produce:TOPIC, :OffsetCommit, :TxnOffsetCommit, :EndTxn or :ShareAcknowledge";
                 return Err(format!("the fault must be followed by {requests}"));
             }
         };
-        if fault == Fault::KillBusy && target != Target::OffsetCommit {
-            return Err("kill-busy must be followed by :OffsetCommit".to_owned());
+        if !fault.can_meet(&target) {
+            return Err(format!("{} cannot meet {target}", fault.name()));
         }
         let occurrence = rest.join(":").parse().ok().filter(|number| *number > 0);
         if occurrence.is_none() && !rest.is_empty() {

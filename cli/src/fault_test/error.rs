@@ -12,10 +12,12 @@ use crate::failure::{CommandError, ExitStatus};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("cannot read {}: {error}; give --input a file with one record in each line", path.display())]
+    #[error("cannot read {}: {error}; give a file with one record in each line", path.display())]
     Input { path: PathBuf, error: io::Error },
     #[error("{} is empty: write one record in each line, about 30 in all", .0.display())]
     EmptyInput(PathBuf),
+    #[error("the nodes did not store the records for abort-input in {0}; see nodes.log in the report")]
+    AbortedInput(String),
     #[error("line {number} of {}: {error}", path.display())]
     Line { path: PathBuf, number: usize, error: LineError },
     #[error("the input names partition {partition}, which {topic} does not have: raise --partitions")]
@@ -24,6 +26,16 @@ pub(crate) enum Error {
     InputRefused { topic: String, error: kauri_client::Error },
     #[error("{0} is an input, so checking it says nothing about the service: name a topic that the service writes")]
     InputIsOutput(String),
+    #[error("{flag} names {topic}, so give {other} for that topic too")]
+    UnusedTopic { flag: &'static str, other: &'static str, topic: String },
+    #[error("cannot use the schema in {}: {reason}", path.display())]
+    Schema { path: PathBuf, reason: String },
+    #[error("the test's own registry failed, which says nothing about the service: {0}")]
+    Registry(String),
+    #[error("the test cannot move a leader: {0}")]
+    Leader(#[from] crate::fault::LeaderError),
+    #[error("--skip leaves no case to run")]
+    NoCases,
     #[error(
         "cannot start {program}: {error}; after --, give a program and its arguments as separate words, and variables \
          as `env NAME=VALUE program`"
@@ -50,7 +62,7 @@ pub(crate) enum Error {
          --instances 1. If these are different results, tell them apart with --identify or with distinct input"
     )]
     Ambiguous { topic: String, record: String },
-    #[error("the service neither produces nor commits, so no request can meet a fault: make it commit its offsets")]
+    #[error("the service neither fetches input, produces nor commits, so no request can meet a fault")]
     NoRequests,
     #[error(
         "instance {0} is still connected after its processes were killed: stop it yourself, and start the service \
@@ -65,7 +77,7 @@ pub(crate) enum Error {
     Cluster(#[from] testing::Error),
     #[error("a request of the test itself failed: {0}; see nodes.log of the last run in the report")]
     Client(#[from] kauri_client::Error),
-    #[error("interrupted before all cases had run")]
+    #[error("interrupted before all runs had ended")]
     Interrupted,
     #[error("not every case passed; the timelines and the logs are in {}", .0.display())]
     NotPassed(PathBuf),
@@ -85,10 +97,15 @@ impl CommandError for Error {
             | Self::Line { .. }
             | Self::NoPartition { .. }
             | Self::InputIsOutput(_)
+            | Self::UnusedTopic { .. }
+            | Self::Schema { .. }
+            | Self::NoCases
             | Self::Start { .. }
             | Self::NotSent { .. } => ExitStatus::Usage,
             Self::InputRefused { .. }
             | Self::Setup(_)
+            | Self::Registry(_)
+            | Self::Leader(_)
             | Self::BlindCheck
             | Self::WithoutFaults { .. }
             | Self::OutputsDiffer { .. }
@@ -100,6 +117,7 @@ impl CommandError for Error {
             | Self::Cluster(_)
             | Self::Client(_)
             | Self::Interrupted
+            | Self::AbortedInput(_)
             | Self::NotPassed(_) => ExitStatus::Failed,
         }
     }

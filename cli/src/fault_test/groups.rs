@@ -14,7 +14,12 @@ use kauri_protocol::messages::{
     leave_group::MemberIdentity,
 };
 
-use super::{Error, output::read_topic, service::Instance};
+use super::{
+    Error,
+    commits::{Commits, Reading},
+    output::{Contents, read_topic},
+    service::Instance,
+};
 
 pub(super) type Partition = (Str, i32);
 pub(super) type Offsets = BTreeMap<Partition, i64>;
@@ -34,6 +39,10 @@ impl Groups {
         if !group.is_empty() {
             self.0.insert(group.detached(), kind);
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub(super) fn has_share_group(&self) -> bool {
@@ -59,7 +68,14 @@ impl Groups {
     /// Says what a group has yet to do. This covers the topics between the stages of a service too.
     ///
     /// `written` are the input and what the service has produced to. Another topic may be a table that is never committed.
-    pub(super) async fn unfinished_work(&self, client: &Client, written: &[String]) -> Result<Option<String>, Error> {
+    /// `is_overdue` says that the service has been quiet for long enough to have made its first commits.
+    pub(super) async fn unfinished_work(
+        &self,
+        client: &Client,
+        written: &[String],
+        commits: &mut Commits,
+        is_overdue: bool,
+    ) -> Result<Option<String>, Error> {
         let admin = client.admin();
         for description in self.describe(&admin).await? {
             let group = &description.group;
@@ -68,12 +84,15 @@ impl Groups {
             }
             let committed = self.offsets(&admin, group).await?;
             let assigned = description.members.iter().flat_map(|member| &member.assignment);
-            let is_work = |topic: &&Str| {
-                written.iter().any(|it| it == topic.as_str()) || committed.keys().any(|(it, _)| it == *topic)
-            };
-            for topic in assigned.map(|(topic, _)| topic).filter(is_work).collect::<BTreeSet<_>>() {
+            for topic in BTreeSet::from_iter(assigned.map(|(topic, _)| topic)) {
+                let has_commit = committed.keys().any(|(it, _)| it == topic);
+                let reading = Reading::Assigned { group: group.clone(), topic: topic.clone() };
+                let is_written = written.iter().any(|it| it == topic.as_str());
+                if !(has_commit || is_written) || !commits.expects(reading, has_commit, is_overdue) {
+                    continue;
+                }
                 // End offsets would count markers and aborted records, which a consumer need not commit.
-                let Some(records) = read_topic(client, topic).await? else {
+                let Contents { records, is_complete: true } = read_topic(client, topic).await? else {
                     return Ok(Some(format!("a transaction in {topic} is still open")));
                 };
                 let ends = records.into_iter().map(|it| ((it.topic, it.partition), it.offset + 1)).collect();
@@ -141,8 +160,8 @@ impl Groups {
 pub(super) fn describe_lag(committed: &Offsets, ends: &Offsets) -> Option<String> {
     ends.iter().find_map(|(partition @ (topic, index), end)| match committed.get(partition) {
         Some(offset) if offset >= end => None,
-        Some(offset) => Some(format!("{topic}/{index} is committed up to offset {offset} of {end}")),
-        None => Some(format!("{topic}/{index} has no committed offset")),
+        Some(offset) => Some(format!("{topic}-{index} is done up to offset {offset} of {end}")),
+        None => Some(format!("{topic}-{index} has no committed offset")),
     })
 }
 

@@ -2,29 +2,40 @@
 //!
 //! Invariant: a record has the same partition and offset in every run.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use kauri_cli_records::lines::Line;
 use kauri_client::{Client, NewRecord, partition_of_key};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Error, FaultTest,
     case::topic_name,
     groups::{Offsets, Partition},
+    schemas::{Schemas, file_of},
 };
 
 /// Input that arrives at once would be handled with one request of each kind, and leave no work for after a fault.
 const PORTIONS: usize = 6;
+const ABORTED_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct InputFile {
     pub(super) topic: String,
-    records: Vec<Line>,
+    path: PathBuf,
+    /// By the numbers of their lines.
+    records: BTreeMap<usize, Line>,
 }
 
 /// Writes the input of one run.
-pub(super) struct Feed<'a> {
+pub(super) struct Feed {
     /// The portions that are not written yet, by their number.
-    portions: BTreeMap<usize, Vec<(Partition, &'a Line)>>,
+    portions: BTreeMap<usize, Vec<(Partition, Line)>>,
+    written: Vec<(Partition, Line)>,
     ends: Offsets,
 }
 
@@ -32,32 +43,38 @@ impl InputFile {
     pub(super) fn read_all(test: &FaultTest) -> Result<Vec<Self>, Error> {
         let mut files = Vec::new();
         for (topic, path) in &test.input {
-            let bytes = fs::read(path).map_err(|error| Error::Input { path: path.clone(), error })?;
-            let lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-            let mut records = Vec::new();
-            for (number, line) in (1..).zip(lines).filter(|(_, line)| !line.is_empty()) {
+            let have_schemas = [&test.key_schema, &test.schema].map(|files| file_of(files, topic).is_some());
+            let mut records = BTreeMap::new();
+            for (number, line) in read_lines(path)? {
                 let record = if test.whole_records {
-                    Line::from_json(line, [false; 2])
+                    Line::from_json(&line, have_schemas)
                 } else {
-                    Line::from_text(line, test.key_separator.as_deref())
+                    Line::from_text(&line, test.key_separator.as_deref())
                 };
-                records.push(record.map_err(|error| Error::Line { path: path.clone(), number, error })?);
+                records.insert(number, record.map_err(|error| Error::Line { path: path.clone(), number, error })?);
             }
-            if records.is_empty() {
-                return Err(Error::EmptyInput(path.clone()));
-            }
-            files.push(Self { topic: topic.clone(), records });
+
+            files.push(Self { topic: topic.clone(), path: path.clone(), records });
         }
         Ok(files)
     }
 }
 
-impl<'a> Feed<'a> {
-    pub(super) async fn new(client: &Client, files: &'a [InputFile]) -> Result<Self, Error> {
+impl Feed {
+    pub(super) async fn new(
+        client: &Client,
+        test: &FaultTest,
+        files: &[InputFile],
+        schemas: &Schemas,
+    ) -> Result<Self, Error> {
         let mut portions: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for InputFile { topic, records } in files {
+        for InputFile { topic, path, records } in files {
+            let encoder = schemas.encoder(test, topic).await?;
             let count = client.admin().describe_topic(topic).await?.partitions.len() as i32;
-            for (position, (record, in_turn)) in records.iter().zip((0..count).cycle()).enumerate() {
+            for (position, ((&number, record), in_turn)) in records.iter().zip((0..count).cycle()).enumerate() {
+                let mut record = record.clone();
+                let encoded = encoder.encode([&mut record.key, &mut record.value]);
+                encoded.map_err(|error| Error::Line { path: path.clone(), number, error: error.into() })?;
                 let by_key = record.key.as_ref().map(|key| partition_of_key(key, count));
                 let partition = record.partition.or(by_key).unwrap_or(in_turn);
                 if partition >= count {
@@ -67,7 +84,7 @@ impl<'a> Feed<'a> {
                 portion.push(((topic.into(), partition), record));
             }
         }
-        Ok(Self { portions, ends: Offsets::new() })
+        Ok(Self { portions, written: Vec::new(), ends: Offsets::new() })
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -101,26 +118,62 @@ impl<'a> Feed<'a> {
         self.write(client, portion).await
     }
 
-    async fn write(&mut self, client: &Client, portion: Vec<(Partition, &'a Line)>) -> Result<(), Error> {
+    async fn write(&mut self, client: &Client, portion: Vec<(Partition, Line)>) -> Result<(), Error> {
         let refused = |topic: &str, error| Error::InputRefused { topic: topic.to_owned(), error };
         let mut deliveries = Vec::new();
         for ((topic, partition), line) in &portion {
-            let mut record = NewRecord::new(line.value.as_deref()).key(line.key.as_deref()).partition(*partition);
-            for (name, value) in &line.headers {
-                record = record.header(name, value.as_deref());
-            }
-            if let Some(timestamp) = line.timestamp {
-                record = record.timestamp(timestamp);
-            }
+            let record = new_record(line, *partition);
             deliveries.push(client.send(topic, record).enqueue().await.map_err(|error| refused(topic, error))?);
         }
-        for ((partition, _), delivery) in portion.into_iter().zip(deliveries) {
+        for ((partition, _), delivery) in portion.iter().zip(deliveries) {
             let delivered = delivery.await.map_err(|error| refused(&partition.0, error))?;
-            let end = self.ends.entry(partition).or_default();
+            let end = self.ends.entry(partition.clone()).or_default();
             *end = delivered.offset.unwrap_or(*end) + 1;
         }
+        self.written.extend(portion);
         Ok(())
     }
+
+    /// Writes all input again, and aborts that. It comes last, because a service may put offsets into its output.
+    pub(super) async fn write_aborted(&self, client: &Client, transactional_id: &str) -> Result<(), Error> {
+        let mut transactions = client.transactions(transactional_id).await?;
+        let mut transaction = transactions.begin().await?;
+        let mut ends = self.ends.clone();
+        for (partition @ (topic, index), line) in &self.written {
+            transaction.send(topic, new_record(line, *index)).await?;
+            *ends.entry(partition.clone()).or_default() += 1;
+        }
+        // An abort drops the records that are not sent yet.
+        let deadline = Instant::now() + ABORTED_WRITE_TIMEOUT;
+        for ((topic, partition), end) in &ends {
+            while client.admin().offsets(topic).await?.get(partition).is_none_or(|range| range.end < *end) {
+                if Instant::now() > deadline {
+                    return Err(Error::AbortedInput(topic.to_string()));
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+        Ok(transaction.abort().await?)
+    }
+}
+
+fn new_record(line: &Line, partition: i32) -> NewRecord<'_> {
+    let mut record = NewRecord::new(line.value.as_deref()).key(line.key.as_deref()).partition(partition);
+    for (name, value) in &line.headers {
+        record = record.header(name, value.as_deref());
+    }
+    if let Some(timestamp) = line.timestamp {
+        record = record.timestamp(timestamp);
+    }
+    record
+}
+
+/// The lines of a file that are not empty, by their numbers. There is at least one.
+pub(super) fn read_lines(path: &Path) -> Result<BTreeMap<usize, Vec<u8>>, Error> {
+    let bytes = fs::read(path).map_err(|error| Error::Input { path: path.to_owned(), error })?;
+    let lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line).to_vec());
+    let lines = BTreeMap::from_iter((1..).zip(lines).filter(|(_, line)| !line.is_empty()));
+    if lines.is_empty() { Err(Error::EmptyInput(path.to_owned())) } else { Ok(lines) }
 }
 
 pub(super) fn topic_and_path(text: &str) -> Result<(String, PathBuf), String> {

@@ -4,10 +4,11 @@
 
 use std::{collections::BTreeMap, str::FromStr};
 
+use bytes::Bytes;
 use kauri_client::{Client, Headers, OffsetReset, Record};
 use serde_json::Value;
 
-use super::{Error, FaultTest};
+use super::{Error, FaultTest, schemas::Schemas};
 
 /// The most characters of a record in a message.
 const SHOWN_MAX: usize = 100;
@@ -22,9 +23,30 @@ pub(super) enum Identify {
     Pointer(String),
 }
 
-/// For each checked topic, how often it has each identity.
+/// For each checked topic, its records by their identities.
 #[derive(Default)]
-pub(super) struct Output(BTreeMap<String, BTreeMap<String, usize>>);
+pub(super) struct Output(BTreeMap<String, BTreeMap<String, Stored>>);
+
+struct Stored {
+    count: usize,
+    /// See [`Identify::stated`].
+    stated: String,
+}
+
+/// What a record has, in a request or in a topic.
+#[derive(Clone)]
+pub(super) struct Content {
+    pub(super) key: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
+    pub(super) headers: Headers,
+}
+
+/// The committed records of a topic.
+pub(super) struct Contents {
+    pub(super) records: Vec<Record>,
+    /// Whether no open transaction hides any.
+    pub(super) is_complete: bool,
+}
 
 /// What the service did wrong in a run.
 pub(super) struct Problem {
@@ -58,35 +80,67 @@ impl FromStr for Identify {
 
 impl Identify {
     /// A record that lacks the part is identified by its key and value.
-    pub(super) fn identity(&self, key: Option<&[u8]>, value: Option<&[u8]>, headers: &Headers) -> String {
-        let part = match self {
+    pub(super) fn identity(&self, record: &Content, schemas: &Schemas) -> String {
+        let part = self.bytes(record, schemas).and_then(|bytes| match self {
             Self::Record => None,
-            Self::Key => key.map(|key| format!("key {}", quoted(key))),
-            Self::Value => value.map(quoted),
-            Self::Header(name) => {
-                let header = headers.iter().filter(|header| header.key == name.as_str()).last();
-                header.and_then(|header| header.value).map(|value| format!("{name}={}", quoted(&value)))
-            }
+            Self::Key => Some(format!("key {}", quoted(&bytes))),
+            Self::Value => Some(quoted(&bytes)),
+            Self::Header(name) => Some(format!("{name}={}", quoted(&bytes))),
             Self::Pointer(pointer) => {
-                let json = value.and_then(|value| serde_json::from_slice::<Value>(value).ok());
-                json.and_then(|json| Some(format!("{pointer}={}", json.pointer(pointer)?)))
+                Some(format!("{pointer}={}", serde_json::from_slice::<Value>(&bytes).ok()?.pointer(pointer)?))
             }
-        };
+        });
         part.unwrap_or_else(|| {
-            let key = key.map(|key| format!(" with key {}", quoted(key))).unwrap_or_default();
-            value.map_or_else(|| "a tombstone".to_owned(), quoted) + &key
+            let text = |bytes: &Bytes| quoted(&schemas.readable(bytes));
+            let key = record.key.as_ref().map(|key| format!(" with key {}", text(key))).unwrap_or_default();
+            record.value.as_ref().map_or_else(|| "a tombstone".to_owned(), text) + &key
         })
+    }
+
+    /// A line of `--expect`, or the part of a record that such a line stands for. JSON is equal in any layout.
+    pub(super) fn stated(&self, bytes: &[u8]) -> String {
+        let Ok(mut json) = serde_json::from_slice::<Value>(bytes) else { return quoted(bytes) };
+        json.sort_all_objects();
+        let part = if let Self::Pointer(pointer) = self { json.pointer(pointer) } else { None };
+        part.unwrap_or(&json).to_string()
+    }
+
+    /// The key, the header, or else the value.
+    fn bytes(&self, record: &Content, schemas: &Schemas) -> Option<Bytes> {
+        match self {
+            Self::Key => record.key.as_ref().map(|key| schemas.readable(key)),
+            Self::Header(name) => record.headers.iter().filter(|header| header.key == name.as_str()).last()?.value,
+            Self::Record | Self::Value | Self::Pointer(_) => record.value.as_ref().map(|value| schemas.readable(value)),
+        }
     }
 }
 
 impl Output {
-    pub(super) fn insert(&mut self, topic: &str, records: &[Record], identify: &Identify) {
-        let mut counts = BTreeMap::new();
-        for record in records {
-            let identity = identify.identity(record.key.as_deref(), record.value.as_deref(), &record.headers);
-            *counts.entry(identity).or_default() += 1;
+    /// Reads a topic anew. Returns `false` if an open transaction hides some of its records.
+    pub(super) async fn read(
+        &mut self,
+        client: &Client,
+        topic: &str,
+        identify: &Identify,
+        schemas: &mut Schemas,
+    ) -> Result<bool, Error> {
+        let Contents { records, is_complete } = read_topic(client, topic).await?;
+        let mut found = BTreeMap::new();
+        for Record { key, value, headers, .. } in records {
+            for bytes in key.iter().chain(&value) {
+                schemas.load(bytes).await?;
+            }
+            let record = Content { key, value, headers };
+            let stated = identify.stated(identify.bytes(&record, schemas).as_deref().unwrap_or(b"null"));
+            found.entry(identify.identity(&record, schemas)).or_insert(Stored { count: 0, stated }).count += 1;
         }
-        self.0.insert(topic.to_owned(), counts);
+        self.0.insert(topic.to_owned(), found);
+        Ok(is_complete)
+    }
+
+    /// The distinct records of a topic, as `--expect` would state them.
+    pub(super) fn stated(&self, topic: &str) -> impl Iterator<Item = &String> {
+        self.0.get(topic).into_iter().flat_map(|found| found.values().map(|it| &it.stated))
     }
 
     /// The number of distinct records in each topic.
@@ -138,27 +192,26 @@ impl Output {
     }
 
     fn count(&self, topic: &str, record: &str) -> usize {
-        self.0.get(topic).and_then(|counts| counts.get(record)).copied().unwrap_or(0)
+        self.0.get(topic).and_then(|counts| counts.get(record)).map_or(0, |it| it.count)
     }
 }
 
-/// All committed records of a topic. `None` while an open transaction hides some.
-pub(super) async fn read_topic(client: &Client, topic: &str) -> Result<Option<Vec<Record>>, Error> {
+pub(super) async fn read_topic(client: &Client, topic: &str) -> Result<Contents, Error> {
     let offsets = client.admin().offsets(topic).await?;
     // Kafka Streams deletes the records of its repartition topics while they are read here.
     let mut subscription = client.subscribe(topic).reset(OffsetReset::Earliest).await?;
     let mut ends = Vec::new();
+    let mut is_complete = true;
     for (partition, range) in offsets.into_iter().filter(|(_, range)| !range.is_empty()) {
-        if subscription.end_offset(topic, partition).await? < range.end {
-            return Ok(None);
-        }
-        ends.push((topic, partition, range.end));
+        let stable = subscription.end_offset(topic, partition).await?.min(range.end);
+        is_complete &= stable == range.end;
+        ends.push((topic, partition, stable));
     }
     let mut records = Vec::new();
     while let Some(record) = subscription.next_until(&ends).await? {
         records.push(record);
     }
-    Ok(Some(records))
+    Ok(Contents { records, is_complete })
 }
 
 pub(super) fn shortened(identity: &str) -> String {

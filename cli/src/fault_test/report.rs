@@ -12,7 +12,7 @@ use std::{
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{Baseline, Error, FaultTest, REPEATS, case::Case};
+use super::{Baseline, Error, FaultTest, case::Case};
 use crate::{LAYOUT, escaped, progress::ProgressLine};
 
 const NOT_REACHED: &str = "the service did not send that request, so the fault never fired; \
@@ -24,7 +24,6 @@ pub(super) enum Verdict {
         message: String,
         timeline: Vec<String>,
         logs: PathBuf,
-        repeated: usize,
     },
     NotReached,
     /// An earlier case has failed.
@@ -36,6 +35,7 @@ pub(super) struct Report<'a> {
     started: Instant,
     totals: Totals,
     warnings: Vec<String>,
+    repeats: Vec<Value>,
     /// The `testcase` elements so far.
     elements: Vec<String>,
 }
@@ -56,6 +56,7 @@ impl<'a> Report<'a> {
             started: Instant::now(),
             totals: Totals::default(),
             warnings: Vec::new(),
+            repeats: Vec::new(),
             elements: Vec::new(),
         };
         report.write_junit(Some(&Error::Interrupted))?;
@@ -73,10 +74,6 @@ impl<'a> Report<'a> {
         ProgressLine::new().note(&format!("without faults: {}", Vec::from_iter(records.chain(requests)).join(", ")));
     }
 
-    pub(super) fn has_failure(&self) -> bool {
-        self.totals.failed > 0
-    }
-
     pub(super) fn add(&mut self, case: Case, verdict: Verdict, time: Duration) -> Result<(), Error> {
         let mut text = String::new();
         let mut junit = String::new();
@@ -86,18 +83,18 @@ impl<'a> Report<'a> {
                 text = format!("ok    {} ({:.1} s)\n", case.describe(), time.as_secs_f64());
                 json!({"result": "passed"})
             }
-            Verdict::Failed { message, timeline, logs, repeated } => {
+            Verdict::Failed { message, timeline, logs } => {
                 self.totals.failed += 1;
                 let command = repeat_command(&case);
                 let logs = logs.display().to_string();
                 text = format!("FAIL  {message}\n");
                 text.extend(timeline.iter().map(|line| format!("      {line}\n")));
-                text += &format!("      failed again in {repeated} of {REPEATS} runs; timeline and logs: {logs}\n");
+                text += &format!("      timeline and logs: {logs}\n");
                 text += &format!("      repeat with: {command}\n");
                 junit = format!("<failure message=\"{}\">{}</failure>", xml(&message), xml(&text));
                 json!({
                     "result": "failed", "message": message, "timeline": timeline, "logs": logs,
-                    "repeats": REPEATS, "repeats_failed": repeated, "command": command,
+                    "command": command,
                 })
             }
             Verdict::NotReached => {
@@ -115,7 +112,18 @@ impl<'a> Report<'a> {
         object["case"] = case.to_string().into();
         object["seconds"] = time.as_secs_f64().into();
         self.elements.push(test_case(&case.to_string(), time, &junit));
+        self.write_junit(Some(&Error::Interrupted))?;
         self.print(&text, &object)
+    }
+
+    /// A failed case has run again.
+    pub(super) fn add_repeats(&mut self, case: &Case, failed: usize) -> Result<(), Error> {
+        let runs = self.test.repeats;
+        self.repeats.push(json!({"case": case.to_string(), "runs": runs, "failed": failed}));
+        if !self.test.json {
+            writeln!(io::stdout(), "{case} failed again in {failed} of {runs} runs")?;
+        }
+        Ok(())
     }
 
     /// Turns the end of the test into the result of the command.
@@ -132,7 +140,7 @@ impl<'a> Report<'a> {
             text += "\nEach case met one request of its kind. Another --seed chooses others";
             // The test cannot see which records a database has stored.
             text += if self.test.check.is_some() {
-                ", and --check notices only those whose records leave a trace."
+                ". --check notices a lost record only if each record of the input changes what it checks."
             } else {
                 "."
             };
@@ -140,7 +148,7 @@ impl<'a> Report<'a> {
         text.push('\n');
         let object = json!({
             "passed": passed, "failed": failed, "not_reached": not_reached, "not_run": not_run,
-            "seconds": seconds, "warnings": self.warnings, "error": error.map(Error::to_string),
+            "seconds": seconds, "warnings": self.warnings, "repeats": self.repeats, "error": error.map(Error::to_string),
         });
         self.print(if error.is_some() { "" } else { &text }, &object)?;
         result?;

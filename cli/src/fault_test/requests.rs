@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_protocol::{
     ErrorCode, Str, Uuid,
     messages::{
-        ProduceRequest, Request, Response, consumer_group_heartbeat::JOIN_EPOCH,
+        ProduceRequest, ProduceResponse, Request, Response, consumer_group_heartbeat::JOIN_EPOCH,
         share_acknowledge::AcknowledgementBatch,
     },
     records::Batches,
@@ -16,8 +16,8 @@ use kauri_protocol::{
 
 use super::{
     case::Target,
-    groups::{GroupKind, Groups, Partition},
-    output::Identify,
+    groups::{GroupKind, Groups, Offsets, Partition},
+    output::Content,
     service::Instance,
 };
 
@@ -41,23 +41,31 @@ pub(super) struct Observations {
     /// A client learns the id of a topic from a Metadata response, so every id in a request is known here.
     topics: BTreeMap<Uuid, Str>,
     committed: BTreeMap<(Str, Partition), i64>,
+    /// Where each instance has last fetched each partition, since its start.
+    positions: BTreeMap<Instance, Offsets>,
+    /// The topics that were fetched with `read_uncommitted`.
+    pub(super) read_uncommitted: BTreeSet<Str>,
+    /// The record that was first acknowledged at each offset of each partition.
+    acknowledged: BTreeMap<Partition, BTreeMap<i64, Content>>,
+    /// The records that were acknowledged at the offset of another one, by topic.
+    pub(super) unstored: BTreeMap<Str, Vec<Content>>,
 }
 
 /// A request that belongs in the timeline.
 #[derive(Default)]
 pub(super) struct Summary {
     pub(super) text: String,
-    pub(super) records: Vec<String>,
+    pub(super) records: BTreeMap<Partition, Vec<Content>>,
     pub(super) targets: Vec<Target>,
     transactional_id: Option<Str>,
     offsets: Vec<((Str, Partition), i64)>,
 }
 
 impl Observations {
-    pub(super) fn request(&mut self, sender: Instance, request: &Request, identify: &Identify) -> Option<Summary> {
+    pub(super) fn request(&mut self, sender: Instance, request: &Request) -> Option<Summary> {
         let plain = |detail: &str| Summary { text: format!("{} {detail}", request.api_key()), ..Summary::default() };
         match request {
-            Request::Produce(produce) => Some(self.produce(produce, identify)),
+            Request::Produce(produce) => Some(self.produce(produce)),
             Request::OffsetCommit(commit) => {
                 let offsets = commit.topics.iter().flat_map(|topic| {
                     let name = self.topic(&topic.name, topic.topic_id);
@@ -104,6 +112,11 @@ impl Observations {
                 for topic in &fetch.topics {
                     let name = self.topic(&topic.topic, topic.topic_id);
                     self.fetched.extend(topic.partitions.iter().map(|it| (name.clone(), it.partition)));
+                    let positions = topic.partitions.iter().map(|it| ((name.clone(), it.partition), it.fetch_offset));
+                    self.positions.entry(sender).or_default().extend(positions);
+                    if fetch.isolation_level == 0 {
+                        self.read_uncommitted.insert(name);
+                    }
                 }
                 None
             }
@@ -148,6 +161,11 @@ impl Observations {
                 let partitions = it.responses.iter().flat_map(|it| &it.partitions);
                 partitions.map(|it| it.error_code).chain([it.error_code]).collect()
             }
+            Response::CreateTopics(it) => {
+                it.topics.iter().map(|it| it.error_code).filter(|code| *code != ErrorCode::TopicAlreadyExists).collect()
+            }
+            Response::JoinGroup(it) => vec![it.error_code],
+            Response::SaslHandshake(it) => vec![it.error_code],
             Response::EndTxn(it) => vec![it.error_code],
             Response::InitProducerId(it) => vec![it.error_code],
             Response::SyncGroup(it) => vec![it.error_code],
@@ -156,6 +174,49 @@ impl Observations {
             _ => Vec::new(),
         };
         codes.into_iter().find(|code| code.is_error())
+    }
+
+    /// Notices a batch that a node has taken for the retry of another one, because both had the same sequence numbers.
+    pub(super) fn acknowledge_records(&mut self, request: &Summary, response: &ProduceResponse) {
+        for topic in &response.responses {
+            let name = self.topic(&topic.name, topic.topic_id);
+            for result in topic.partition_responses.iter().filter(|it| it.error_code.is_ok() && it.base_offset >= 0) {
+                let partition = (name.clone(), result.index);
+                let records = request.records.get(&partition).into_iter().flatten();
+                let acknowledged = self.acknowledged.entry(partition).or_default();
+                for (offset, record) in (result.base_offset..).zip(records) {
+                    let first = acknowledged.entry(offset).or_insert_with(|| record.clone());
+                    if first.key != record.key || first.value != record.value {
+                        self.unstored.entry(name.clone()).or_default().push(record.clone());
+                    }
+                }
+            }
+        }
+    }
+
+    /// The topics of which a response to a fetch has records.
+    pub(super) fn delivered(&self, response: &Response) -> Vec<Str> {
+        match response {
+            Response::Fetch(fetch) => {
+                let topics = fetch.responses.iter().filter(|topic| {
+                    topic.partitions.iter().flat_map(|it| &it.records).any(|records| !records.is_empty())
+                });
+                topics.map(|topic| self.topic(&topic.topic, topic.topic_id)).collect()
+            }
+            Response::ShareFetch(fetch) => {
+                let topics = fetch
+                    .responses
+                    .iter()
+                    .filter(|topic| topic.partitions.iter().any(|it| !it.acquired_records.is_empty()));
+                topics.map(|topic| self.topic("", topic.topic_id)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The highest offset at which a running instance fetches the partition. It has received all records below.
+    pub(super) fn position(&self, partition: &Partition) -> i64 {
+        self.positions.values().filter_map(|offsets| offsets.get(partition)).max().copied().unwrap_or(0)
     }
 
     pub(super) fn executed(&mut self, request: &Summary) {
@@ -182,6 +243,7 @@ impl Observations {
 
     pub(super) fn process_ended(&mut self, instance: Instance) {
         self.fetching.remove(&instance);
+        self.positions.remove(&instance);
         self.producers.values_mut().filter(|user| **user == Some(instance)).for_each(|user| *user = None);
     }
 
@@ -201,18 +263,18 @@ impl Observations {
         self.fetching.remove(&sender);
     }
 
-    fn produce(&self, request: &ProduceRequest, identify: &Identify) -> Summary {
+    fn produce(&self, request: &ProduceRequest) -> Summary {
         let transactional_id = request.transactional_id.as_ref().map(Str::detached);
         let mut summary = Summary { text: "Produce".to_owned(), transactional_id, ..Summary::default() };
         for topic in &request.topic_data {
             let name = self.topic(&topic.name, topic.topic_id);
             summary.targets.push(Target::Produce(name.to_string()));
             for partition in &topic.partition_data {
-                summary.text += &format!(" {name}/{}", partition.index);
+                summary.text += &format!(" {name}-{}", partition.index);
                 let batches = Batches::new(partition.records.clone().unwrap_or_default()).map_while(Result::ok);
                 for record in batches.flat_map(|batch| batch.records(BATCH_BYTES_MAX)).flatten().map_while(Result::ok) {
-                    let identity = identify.identity(record.key.as_deref(), record.value.as_deref(), &record.headers);
-                    summary.records.push(identity);
+                    let content = Content { key: record.key, value: record.value, headers: record.headers };
+                    summary.records.entry((name.clone(), partition.index)).or_default().push(content);
                 }
             }
         }
@@ -223,7 +285,7 @@ impl Observations {
         self.groups.insert(group, GroupKind::Consumer);
         let mut summary = Summary { text: target.to_string(), ..Summary::default() };
         for ((topic, index), offset) in offsets {
-            summary.text += &format!(" {topic}/{index}={offset}");
+            summary.text += &format!(" {topic}-{index}={offset}");
             let key = (group.detached(), (topic, index));
             if offset > self.committed.get(&key).copied().unwrap_or(0) {
                 summary.offsets.push((key, offset));
@@ -240,7 +302,7 @@ impl Observations {
         let mut ranges = String::new();
         for (id, index, batches) in partitions {
             for batch in batches {
-                ranges += &format!(" {}/{index}={}-{}", self.topic("", id), batch.first_offset, batch.last_offset);
+                ranges += &format!(" {}-{index}={}-{}", self.topic("", id), batch.first_offset, batch.last_offset);
             }
         }
         let text = format!("ShareAcknowledge{ranges}");

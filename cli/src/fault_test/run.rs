@@ -23,13 +23,20 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{
     Baseline, Error, FaultTest,
     case::{Case, Fault, Target},
+    commits::{Commits, MEMBER_PATIENCE, PATIENCE, Reading},
+    expected::Expected,
     groups::{Offsets, describe_lag},
     input::{Feed, InputFile},
-    output::{Output, Problem, read_topic},
+    output::{Content, Output, Problem, shortened},
+    schemas::Schemas,
     service::{STANDBY_AFTER, Service},
     traffic::{Hit, SharedTraffic},
 };
-use crate::{progress::ProgressLine, time::exact};
+use crate::{
+    fault::{ClusterFault, Leadership},
+    progress::ProgressLine,
+    time::exact,
+};
 
 /// The name of the test's own client.
 const OWN_NAME: &str = "kauri-fault-test";
@@ -45,6 +52,10 @@ const HOLD_FOR_COMMIT: Duration = Duration::from_secs(6);
 const BUSY_LEAD: Duration = Duration::from_millis(100);
 /// How long a killed node stays down. The others elect new leaders meanwhile.
 const NODE_DOWNTIME: Duration = Duration::from_secs(1);
+/// How long a node hangs or is cut off, and how late a response is.
+pub(super) const STALL_TIME: Duration = Duration::from_secs(6);
+/// How long the records of a fetch may take to get from the client library into the service.
+const HANDOVER_TIME: Duration = Duration::from_millis(50);
 /// How long the new owners of a paused instance's partitions may work. Its open transaction can block them.
 const TAKEOVER_TIME: Duration = Duration::from_secs(3);
 /// The longest pause. It outlasts the locks of a share group.
@@ -59,6 +70,9 @@ const CRASHES_MAX: usize = 4;
 pub(super) struct Plan<'a> {
     pub(super) test: &'a FaultTest,
     pub(super) inputs: &'a [InputFile],
+    pub(super) expected: &'a Expected<'a>,
+    /// What earlier runs have learned.
+    pub(super) commits: &'a Commits,
     /// `None` for a run without faults.
     pub(super) case: Option<(&'a Case, &'a Baseline)>,
     /// The directory for the timeline and the logs.
@@ -73,6 +87,9 @@ pub(super) struct Outcome {
     pub(super) requests: BTreeMap<Target, u64>,
     pub(super) commit_gap: Option<Duration>,
     pub(super) crashes: usize,
+    pub(super) commits: Commits,
+    /// An input that was fetched with `read_uncommitted`.
+    pub(super) read_uncommitted: Option<String>,
     /// The lines of the timeline that explain the problem.
     pub(super) excerpt: Vec<String>,
     pub(super) logs: PathBuf,
@@ -84,10 +101,14 @@ pub(super) struct Run<'a> {
     client: Client,
     traffic: Arc<SharedTraffic>,
     service: Service<'a>,
-    feed: Feed<'a>,
+    feed: Feed,
+    schemas: Schemas,
+    commits: Commits,
+    /// Where in the timeline the aborted input was written.
+    aborted_at: Option<usize>,
     output: Output,
     is_fault_over: bool,
-    /// The highest sum of committed offsets in the input so far.
+    /// The highest sum of finished offsets in the input so far.
     committed: i64,
     /// When input was last written or committed, or the fault ended.
     last_progress: Instant,
@@ -119,19 +140,32 @@ impl<'a> Run<'a> {
             .set("group_initial_rebalance_delay_ms", 300)
             .start_with(Some(interception))
             .await?;
-        let mut run = Run::prepare(&plan, &cluster, Arc::clone(&traffic)).await?;
+        let schemas = Schemas::start(&cluster, &log.logger)?;
+        let mut run = Run::prepare(&plan, &cluster, schemas, Arc::clone(&traffic)).await?;
         let result = run.until_end().await;
         log.flush();
 
-        let Run { service, output, is_fault_over, .. } = run;
+        let Run { service, output, is_fault_over, schemas, commits, aborted_at, .. } = run;
         let crashes = service.crashes().len();
         drop(service);
         let traffic = traffic.lock();
-        fs::write(plan.logs.join("timeline.txt"), traffic.timeline.to_string()).map_err(Error::writing(&plan.logs))?;
-        let problem = result?;
+        let name = |record: &Content| plan.test.identify.identity(record, &schemas);
+        fs::write(plan.logs.join("timeline.txt"), traffic.timeline.text(&name)).map_err(Error::writing(&plan.logs))?;
+        let mut problem = result?;
+        let mut inputs = plan.inputs.iter().map(|input| input.topic.clone());
+        let read_uncommitted = inputs.find(|topic| traffic.observed.read_uncommitted.contains(topic.as_str()));
+        if let Some(problem) = &mut problem {
+            if aborted_at.is_some() && read_uncommitted.is_some() {
+                problem.text += ". The service reads with read_uncommitted: set isolation.level=read_committed";
+            }
+            problem.text.extend(traffic.refusals());
+        }
+        let fault = traffic.hit().map(|hit| hit.event).or(aborted_at);
         let record = problem.as_ref().and_then(|problem| problem.record.as_ref());
         Ok(Outcome {
-            excerpt: traffic.hit().map(|hit| traffic.timeline.excerpt(hit.event, record)).unwrap_or_default(),
+            excerpt: fault.map(|event| traffic.timeline.excerpt(event, record, &name)).unwrap_or_default(),
+            commits,
+            read_uncommitted,
             problem,
             has_fired: is_fault_over,
             output,
@@ -142,10 +176,16 @@ impl<'a> Run<'a> {
         })
     }
 
-    async fn prepare(plan: &'a Plan<'a>, cluster: &'a Cluster, traffic: Arc<SharedTraffic>) -> Result<Self, Error> {
+    async fn prepare(
+        plan: &'a Plan<'a>,
+        cluster: &'a Cluster,
+        schemas: Schemas,
+        traffic: Arc<SharedTraffic>,
+    ) -> Result<Self, Error> {
         let test = plan.test;
         let client = Client::builder(cluster.bootstrap()).client_id(OWN_NAME).connect_lazy()?;
-        let service = Service::new(test, &plan.logs, cluster, client.admin(), Arc::clone(&traffic))?;
+        let service =
+            Service::new(test, &plan.logs, cluster, schemas.url.clone(), client.admin(), Arc::clone(&traffic))?;
         if let Some(setup) = &test.setup
             && let Some(failure) = service.run_script("setup", setup).await?
         {
@@ -166,7 +206,10 @@ impl<'a> Run<'a> {
             return Err(Error::BlindCheck);
         }
         Ok(Self {
-            feed: Feed::new(&client, plan.inputs).await?,
+            feed: Feed::new(&client, test, plan.inputs, &schemas).await?,
+            schemas,
+            commits: plan.commits.clone(),
+            aborted_at: None,
             plan,
             cluster,
             client,
@@ -190,13 +233,7 @@ impl<'a> Run<'a> {
             };
             progress.show(&format!("{}: {} records committed", self.plan.title, self.committed));
             if self.last_progress.elapsed() > test.timeout + test.settle * MISSING_FACTOR {
-                let crash = self.service.crashes().last().map(|crash| format!(". Last crash: {crash}"));
-                let stalled = format!(
-                    "the service made no progress for {}: {reason}. If it is only slow, raise --timeout{}",
-                    exact(test.timeout),
-                    crash.unwrap_or_default()
-                );
-                return Ok(Some(self.service.never_connected().unwrap_or(stalled).into()));
+                return self.stalled(&reason).await.map(Some);
             }
             sleep(TICK).await;
         }
@@ -206,15 +243,26 @@ impl<'a> Run<'a> {
         self.service.supervise().await?;
         if let Some((hit, (case, baseline))) = self.unhandled_hit().zip(self.plan.case) {
             self.inject(hit, case, baseline).await?;
-            self.is_fault_over = true;
-            self.last_progress = Instant::now();
-            self.last_busy = Instant::now();
+            self.end_fault();
+        }
+        if self.plan.case.is_some_and(|(case, _)| case.fault == Fault::AbortInput)
+            && self.feed.is_complete()
+            && !self.is_fault_over
+        {
+            self.aborted_at =
+                Some(self.traffic.note("writes the input again, in a transaction that it aborts".to_owned()));
+            self.feed.write_aborted(&self.client, OWN_NAME).await?;
+            self.end_fault();
         }
         if !self.is_fault_over
             && let Some(crash) = self.service.crashes().get(CRASHES_MAX - 1)
         {
-            let advice = "If its instances share a port, a file or a transactional id, put {instance} into it";
-            return Ok(Step::Ended(Some(format!("the service keeps crashing: {crash}\n{advice}").into())));
+            let mut text = format!("the service keeps crashing: {crash}");
+            // A refused request is the likelier cause.
+            if self.plan.test.instances > 1 && self.traffic.lock().refusals().is_none() {
+                text += "\nIf its instances share a port, a file or a transactional id, put {instance} into it";
+            }
+            return Ok(Step::Ended(Some(text.into())));
         }
         if self.service.has_finished()
             && self.traffic.lock().executed().is_empty()
@@ -237,17 +285,25 @@ impl<'a> Run<'a> {
         Ok(step)
     }
 
+    fn end_fault(&mut self) {
+        self.is_fault_over = true;
+        self.last_progress = Instant::now();
+        self.last_busy = Instant::now();
+    }
+
     /// Writes the input that is due. Says what is missing until the service has worked through all of it.
     async fn advance_input(&mut self) -> Result<Option<String>, Error> {
         if self.plan.inputs.is_empty() {
             let reason = "without --input, every instance must exit with 0";
             return Ok((!self.service.has_finished()).then(|| reason.to_owned()));
         }
-        let committed = self.committed_input().await?;
+        let committed = self.finished_input().await?;
         let lag = describe_lag(&committed, self.feed.ends());
         if self.service.has_finished() {
             // A job that exits when it is idle has lost nothing if its next start goes on with the input.
-            if self.feed.is_complete() && (lag.is_none() || committed.is_empty() && !self.commits_input()) {
+            if self.feed.is_complete()
+                && (lag.is_none() || committed.values().all(|offset| *offset == 0) && !self.commits_input())
+            {
                 return Ok(None);
             }
             self.traffic.lock().end_preparation();
@@ -262,7 +318,7 @@ impl<'a> Run<'a> {
             return Ok(Some(lag.unwrap_or(unready)));
         }
         if self.feed.is_complete() {
-            return Ok(lag.map(|lag| format!("{lag}, and the service must read and commit all input")));
+            return Ok(lag.map(|lag| format!("{lag}, and the service must work through all input")));
         }
         // A consumer that starts at the latest offset would skip what is written before its first fetch.
         let fetched = self.traffic.lock().observed.fetched.clone();
@@ -271,7 +327,7 @@ impl<'a> Run<'a> {
             let reads_input =
                 fetched.iter().any(|(topic, _)| self.plan.inputs.iter().any(|it| it.topic == topic.as_str()));
             if !reads_input || !self.service.all_have_had(STANDBY_AFTER) {
-                return Ok(Some(format!("no instance fetches {topic}/{index}, which --input fills")));
+                return Ok(Some(format!("no instance fetches {topic}-{index}, which --input fills")));
             }
         }
         let is_preparing = self.traffic.lock().is_preparing();
@@ -291,14 +347,33 @@ impl<'a> Run<'a> {
 
     /// Whether the service commits offsets in a run without faults.
     fn commits_input(&self) -> bool {
-        let is_commit = |target: &Target| !matches!(target, Target::Produce(_) | Target::EndTxn);
+        let is_commit = |target: &Target| !matches!(target, Target::Produce(_) | Target::EndTxn | Target::Fetch);
         self.plan.case.is_some_and(|(_, baseline)| baseline.requests.keys().any(is_commit))
     }
 
-    async fn committed_input(&mut self) -> Result<Offsets, Error> {
-        let offsets = self.traffic.groups().committed(&self.client.admin()).await?;
-        let ends = self.feed.ends().iter();
-        let sum = ends.filter_map(|(partition, end)| Some(offsets.get(partition)?.min(end))).sum();
+    /// How far the service has worked through its input: what it has committed, or else what it has fetched.
+    async fn finished_input(&mut self) -> Result<Offsets, Error> {
+        let groups = self.traffic.groups();
+        let committed = groups.committed(&self.client.admin()).await?;
+        let patience = if groups.is_empty() || !committed.is_empty() { PATIENCE } else { MEMBER_PATIENCE };
+        let traffic = self.traffic.lock();
+        let ends = self.feed.ends();
+        let has_fetched_all = self.feed.is_complete()
+            && ends
+                .iter()
+                .all(|(it, end)| traffic.observed.position(it).max(committed.get(it).copied().unwrap_or(0)) >= *end);
+        let is_overdue = has_fetched_all
+            && traffic.last_write().max(self.last_progress).elapsed() >= patience.min(self.plan.test.timeout);
+        let mut offsets = Offsets::new();
+        for partition @ (topic, _) in ends.keys() {
+            let has_commit = committed.keys().any(|(it, _)| it == topic);
+            let offset = match self.commits.expects(Reading::Input(topic.clone()), has_commit, is_overdue) {
+                true => committed.get(partition).copied(),
+                false => Some(traffic.observed.position(partition)),
+            };
+            offsets.extend(offset.map(|offset| (partition.clone(), offset)));
+        }
+        let sum = offsets.iter().map(|(partition, offset)| ends[partition].min(*offset)).sum();
         if sum > self.committed {
             self.committed = sum;
             self.last_progress = Instant::now();
@@ -306,30 +381,74 @@ impl<'a> Run<'a> {
         Ok(offsets)
     }
 
+    /// Returns a topic in which an open transaction hides records.
+    async fn read_output(&mut self) -> Result<Option<&'a String>, Error> {
+        let test = self.plan.test;
+        let mut hidden = None;
+        for topic in test.outputs() {
+            if !self.output.read(&self.client, topic, &test.identify, &mut self.schemas).await? {
+                hidden = Some(topic);
+            }
+        }
+        Ok(hidden)
+    }
+
+    /// What is wrong with the output whatever the service may still write.
+    fn lasting_problem(&self) -> Option<Problem> {
+        let test = self.plan.test;
+        if let Some((topic, records)) = self.traffic.lock().observed.unstored.first_key_value() {
+            let record = test.identify.identity(&records[0], &self.schemas);
+            let text = format!(
+                "{} acknowledged records are not stored in {topic}, among them {}. The producer has sent different \
+                 records with the same sequence numbers, which makes them retries",
+                records.len(),
+                shortened(&record)
+            );
+            return Some(Problem { text, record: Some(record) });
+        }
+        let (_, baseline) = self.plan.case?;
+        self.output.surplus(&baseline.output, &test.exactly_once)
+    }
+
+    /// The problem of a run that does not end. `reason` says what it has waited for.
+    async fn stalled(&mut self, reason: &str) -> Result<Problem, Error> {
+        self.read_output().await?;
+        let stalled = format!("the service made no progress for {}: {reason}", exact(self.plan.test.timeout));
+        let mut problem = match (self.lasting_problem(), self.service.never_connected()) {
+            (Some(problem), _) => Problem { text: format!("{}, and then {stalled}", problem.text), ..problem },
+            (None, Some(explanation)) => return Ok(explanation.into()),
+            (None, None) => format!("{stalled}. If it is only slow, raise --timeout").into(),
+        };
+        problem.text.extend(self.service.crashes().last().map(|crash| format!(". Last crash: {crash}")));
+        Ok(problem)
+    }
+
     async fn judge(&mut self, quiet_since: Instant) -> Result<Step, Error> {
         let test = self.plan.test;
         let mut written = Vec::from_iter(self.plan.inputs.iter().map(|input| input.topic.clone()));
         written.extend(self.traffic.lock().executed().keys().filter_map(Target::topic).cloned());
-        if let Some(reason) = self.traffic.groups().unfinished_work(&self.client, &written).await? {
+        let is_overdue = quiet_since.elapsed() >= PATIENCE.min(test.timeout);
+        if let Some(reason) =
+            self.traffic.groups().unfinished_work(&self.client, &written, &mut self.commits, is_overdue).await?
+        {
             return Ok(Step::Waiting(reason));
         }
-        for topic in test.outputs() {
-            let Some(records) = read_topic(&self.client, topic).await? else {
-                return Ok(Step::Waiting(format!("a transaction in {topic} is still open")));
-            };
-            self.output.insert(topic, &records, &test.identify);
+        if let Some(topic) = self.read_output().await? {
+            return Ok(Step::Waiting(format!("a transaction in {topic} is still open")));
         }
         if self.traffic.lock().last_write() > quiet_since || self.unhandled_hit().is_some() {
             return Ok(Step::Waiting("it does not stop writing".to_owned()));
         }
-        let expected = self.plan.case.map(|(_, baseline)| &baseline.output);
-        let missing = expected.map_or_else(|| self.output.empty_topic(), |expected| self.output.missing(expected));
+        let missing = match self.plan.case {
+            Some((_, baseline)) => self.output.missing(&baseline.output),
+            None => self.output.empty_topic().or_else(|| self.plan.expected.mismatch(&self.output)),
+        };
         if let Some(missing) = &missing
             && quiet_since.elapsed() < test.settle * MISSING_FACTOR
         {
             return Ok(Step::Waiting(missing.text.clone()));
         }
-        let mut problem = missing.or_else(|| self.output.surplus(expected?, &test.exactly_once));
+        let mut problem = missing.or_else(|| self.lasting_problem());
         if let Some(check) = &test.check
             && problem.is_none()
         {
@@ -344,6 +463,9 @@ impl<'a> Run<'a> {
 
     /// Carries out the rest of the fault, after its request or response was blocked.
     async fn inject(&mut self, hit: Hit, case: &Case, baseline: &Baseline) -> Result<(), Error> {
+        if case.target == Target::Fetch {
+            sleep_until(hit.time + HANDOVER_TIME).await;
+        }
         match case.fault {
             Fault::KillAfter | Fault::KillBusy => self.service.kill(hit.sender).await?,
             Fault::KillBefore => {
@@ -360,21 +482,60 @@ impl<'a> Run<'a> {
                 }
                 self.service.kill(hit.sender).await?;
             }
-            // The node has closed the connection already.
-            Fault::LoseResponse => {}
+            Fault::Terminate => {
+                self.service.terminate(hit.sender);
+                // A service that does not wait for its request ends meanwhile, and the request is lost.
+                sleep(HOLD).await;
+                self.traffic.lock().release();
+                self.service.replace(hit.sender).await?;
+            }
+            Fault::AbortInput => unreachable!("aborted input meets no request"),
             Fault::Pause => {
                 self.service.pause(hit.sender).await?;
                 self.await_takeover().await?;
                 self.service.resume(hit.sender)?;
                 self.traffic.lock().release();
             }
-            Fault::KillNode => {
-                self.traffic.note(format!("kills node {}", hit.node));
-                self.cluster.kill(hit.node);
-                self.traffic.lock().node_killed(hit.node);
+            Fault::Cluster(fault) => self.inject_into_cluster(fault, hit.node, &case.target).await?,
+        }
+        Ok(())
+    }
+
+    async fn inject_into_cluster(&mut self, fault: ClusterFault, node: i32, target: &Target) -> Result<(), Error> {
+        match fault {
+            // The connection has met all of these already.
+            ClusterFault::LoseResponse | ClusterFault::Fail => {}
+            ClusterFault::Delay => sleep(STALL_TIME).await,
+            ClusterFault::KillNode => {
+                self.traffic.note(format!("kills node {node}"));
+                self.cluster.kill(node);
+                self.traffic.lock().node_killed(node);
                 sleep(NODE_DOWNTIME).await;
-                self.traffic.note(format!("starts node {}", hit.node));
-                self.cluster.restart(hit.node).await?;
+                self.traffic.note(format!("starts node {node}"));
+                self.cluster.restart(node).await?;
+            }
+            ClusterFault::HangNode => {
+                self.traffic.note(format!("hangs node {node} for {}", exact(STALL_TIME)));
+                self.cluster.pause(node);
+                sleep(STALL_TIME).await;
+                self.cluster.resume(node);
+            }
+            ClusterFault::CutOff => {
+                self.traffic.note(format!("cuts node {node} off for {}", exact(STALL_TIME)));
+                self.cluster.cut_off(node);
+                self.traffic.lock().release();
+                sleep(STALL_TIME).await;
+                self.cluster.heal(node);
+            }
+            ClusterFault::MoveLeader => {
+                let topic = target.topic().expect("only a Produce meets this fault");
+                self.traffic.note(format!("moves the leaders of {topic} away from node {node}"));
+                let admin = &self.client.admin();
+                let others = Vec::from_iter(self.cluster.nodes().into_iter().filter(|other| *other != node));
+                for partition in admin.describe_topic(topic).await?.partitions.into_keys() {
+                    Leadership { admin, topic, partition }.move_to(&others).await?;
+                }
+                self.traffic.lock().release();
             }
         }
         Ok(())
@@ -389,7 +550,7 @@ impl<'a> Run<'a> {
             self.service.supervise().await?;
             let groups = self.traffic.groups();
             let is_stable = groups.are_stable(&self.client.admin()).await?;
-            let committed = self.committed_input().await?;
+            let committed = self.finished_input().await?;
             if is_stable && !committed.is_empty() && describe_lag(&committed, self.feed.ends()).is_none() {
                 break;
             }

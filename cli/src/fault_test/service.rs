@@ -15,7 +15,10 @@ use std::{
     time::Duration,
 };
 
-use kauri::{os::ProcessTree, testing::Cluster};
+use kauri::{
+    os::{EndSignal, ProcessTree, Streams},
+    testing::Cluster,
+};
 use kauri_client::{Admin, ErrorCode};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -31,6 +34,8 @@ pub(super) const STANDBY_AFTER: Duration = Duration::from_secs(10);
 const FENCING_TIME: Duration = Duration::from_secs(2);
 /// How long the nodes may take to notice the closed connections of a killed process.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an instance may take to end after SIGTERM, as in Kubernetes.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How much of a log an error message quotes.
 const TAIL_LINES: usize = 8;
 const TAIL_BYTES: u64 = 2000;
@@ -46,6 +51,7 @@ pub(super) struct Service<'a> {
     test: &'a FaultTest,
     logs: &'a Path,
     cluster: &'a Cluster,
+    registry: String,
     admin: Admin,
     traffic: Arc<SharedTraffic>,
     /// Describes each exit with an error.
@@ -86,13 +92,14 @@ impl<'a> Service<'a> {
         test: &'a FaultTest,
         logs: &'a Path,
         cluster: &'a Cluster,
+        registry: String,
         admin: Admin,
         traffic: Arc<SharedTraffic>,
     ) -> Result<Self, Error> {
         let instances = (1..=test.instances.into()).map(Instance);
         let states = instances.map(|instance| (instance, State::StartsAt(Instant::now()))).collect();
         let directory = tempfile::Builder::new().prefix("kauri-service-").tempdir()?;
-        let service = Self { states, directory, test, logs, cluster, admin, traffic, crashes: Vec::new() };
+        let service = Self { states, directory, test, logs, cluster, registry, admin, traffic, crashes: Vec::new() };
         for log in service.states.keys().map(|instance| service.log(*instance)) {
             fs::write(&log, "").map_err(Error::writing(&log))?;
         }
@@ -144,6 +151,29 @@ impl<'a> Service<'a> {
 
     pub(super) async fn kill(&mut self, instance: Instance) -> Result<(), Error> {
         self.traffic.note(format!("kills {instance}"));
+        self.end(instance, State::StartsAt(Instant::now())).await
+    }
+
+    pub(super) fn terminate(&self, instance: Instance) {
+        if let State::Running(process) = &self.states[&instance] {
+            self.traffic.note(format!("sends SIGTERM to {instance}"));
+            process.tree.ask_to_end(EndSignal::Terminate);
+        }
+    }
+
+    /// Waits for the end of an instance after [`Service::terminate`]. It is then replaced, whatever its exit code is.
+    pub(super) async fn replace(&mut self, instance: Instance) -> Result<(), Error> {
+        let deadline = Instant::now() + GRACE_PERIOD.min(self.test.timeout);
+        while let Some(State::Running(process)) = self.states.get_mut(&instance) {
+            if let Some(status) = process.tree.exit_status()? {
+                self.traffic.note(format!("sees that {instance} has ended ({status})"));
+                break;
+            }
+            if Instant::now() > deadline {
+                return self.kill(instance).await;
+            }
+            sleep(TICK).await;
+        }
         self.end(instance, State::StartsAt(Instant::now())).await
     }
 
@@ -264,13 +294,17 @@ impl<'a> Service<'a> {
     ) -> Result<ProcessTree, Error> {
         let directory = self.directory.path().to_string_lossy();
         let fill = |word: &str| {
-            word.replace("{bootstrap}", bootstrap).replace("{instance}", instance).replace("{directory}", &directory)
+            word.replace("{bootstrap}", bootstrap)
+                .replace("{instance}", instance)
+                .replace("{directory}", &directory)
+                .replace("{registry}", &self.registry)
         };
         let words: Vec<String> = words.iter().map(|word| fill(word.as_ref())).collect();
         let (program, arguments) = words.split_first().expect("the command line requires a command");
         let variables = [
             ("KAURI_BOOTSTRAP", Some(bootstrap)),
             ("KAURI_SDK_BOOTSTRAP", Some(bootstrap)),
+            ("KAURI_REGISTRY", Some(&self.registry)),
             ("KAURI_INSTANCE", Some(instance)),
             ("KAURI_DIRECTORY", Some(&directory)),
             // A `kauri` command in --setup must not reach the user's real cluster.
@@ -279,7 +313,7 @@ impl<'a> Service<'a> {
             ("PYTHONUNBUFFERED", Some("1")),
         ];
         let log = File::options().append(true).open(log).map_err(Error::writing(log))?;
-        ProcessTree::start(program, arguments, &variables, log)
+        ProcessTree::start(program, arguments, &variables, Streams::Log(log))
             .map_err(|error| Error::Start { program: program.clone(), error })
     }
 

@@ -2,16 +2,22 @@
 //!
 //! Invariant: events are only appended, so a position names one event for the whole run.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{output::shortened, service::Instance};
+use super::{
+    output::{Content, shortened},
+    service::Instance,
+};
 
 /// How many requests an excerpt shows on each side of the fault.
 const CONTEXT: usize = 3;
 /// The most lines of each other kind in an excerpt. A service that crashes in a loop has hundreds.
 const LINES_MAX: usize = 6;
+
+/// Gives the identity of a record. Its schema is known only at the end of a run.
+type Name<'a> = &'a dyn Fn(&Content) -> String;
 
 pub(super) struct Timeline {
     started: Instant,
@@ -23,8 +29,8 @@ struct Event {
     /// `None` for an action of the test.
     sender: Option<Instance>,
     text: String,
-    /// The identities of the records in a Produce.
-    records: Vec<String>,
+    /// The records in a Produce.
+    records: Vec<Content>,
     results: Vec<String>,
 }
 
@@ -34,7 +40,7 @@ impl Timeline {
     }
 
     /// Returns the event's position.
-    pub(super) fn add(&mut self, sender: Option<Instance>, text: String, records: Vec<String>) -> usize {
+    pub(super) fn add(&mut self, sender: Option<Instance>, text: String, records: Vec<Content>) -> usize {
         self.events.push(Event { time: self.started.elapsed(), sender, text, records, results: Vec::new() });
         self.events.len() - 1
     }
@@ -43,34 +49,33 @@ impl Timeline {
         self.events[position].results.push(result.to_owned());
     }
 
+    pub(super) fn text(&self, name: Name<'_>) -> String {
+        self.events.iter().map(|event| event.line(None, name) + "\n").collect()
+    }
+
     /// The requests around the one at `fault`, what the test did from then on, and the requests with a wrong record.
-    pub(super) fn excerpt(&self, fault: usize, record: Option<&String>) -> Vec<String> {
+    pub(super) fn excerpt(&self, fault: usize, record: Option<&String>, name: Name<'_>) -> Vec<String> {
         let end = self.events.len();
         let has_same_sender = |at: &usize| self.events[*at].sender == self.events[fault].sender;
-        let record_in = |at: usize| record.filter(|record| self.events[at].records.contains(record));
+        let record_in =
+            |at: usize| record.filter(|record| self.events[at].records.iter().any(|it| name(it) == **record));
         let mut shown: Vec<usize> = (0..fault).rev().filter(has_same_sender).take(CONTEXT).collect();
         shown.extend((fault..end).filter(has_same_sender).take(1 + CONTEXT));
         shown.extend((fault..end).filter(|at| self.events[*at].sender.is_none()).take(LINES_MAX));
         shown.extend((0..end).filter(|at| record_in(*at).is_some()).take(LINES_MAX));
         shown.sort_unstable();
         shown.dedup();
-        shown.into_iter().map(|at| self.events[at].line(record_in(at))).collect()
-    }
-}
-
-impl fmt::Display for Timeline {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.events.iter().try_for_each(|event| writeln!(f, "{}", event.line(None)))
+        shown.into_iter().map(|at| self.events[at].line(record_in(at), name)).collect()
     }
 }
 
 impl Event {
     /// Shows `record`, or else the first one.
-    fn line(&self, record: Option<&String>) -> String {
+    fn line(&self, record: Option<&String>, name: Name<'_>) -> String {
         let sender = self.sender.map_or_else(|| "test".to_owned(), |instance| instance.to_string());
         let mut line = format!("{:7.3} s  {sender:10}  {}", self.time.as_secs_f64(), self.text);
-        if let Some(record) = record.or(self.records.first()) {
-            line += &format!(" {}", shortened(record));
+        if let Some(record) = record.cloned().or_else(|| self.records.first().map(name)) {
+            line += &format!(" {}", shortened(&record));
         }
         if self.records.len() > 1 {
             line += &format!(" and {} more", self.records.len() - 1);

@@ -2,11 +2,10 @@
 //!
 //! The nodes' threads call this module, so a request is blocked at an exact point. The run does the rest of the fault.
 //!
-//! Invariant: as with TCP, a connection has no gaps. After a delayed request all later ones wait, and after a dropped
-//! response no other arrives. At most one fault fires in a run.
+//! Invariant: at most one fault fires in a run.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -14,12 +13,9 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use kauri::{os::ProcessGroup, testing::Interceptor};
-use kauri_core::{
-    ids::ConnectionId,
-    io::{ClientSend, Effects, Input},
-};
+use kauri_core::io::{ClientSend, Effects, Input};
 use kauri_protocol::{
-    ApiKey, Reader, RequestHeader, ResponseHeader,
+    ApiKey, ErrorCode, Reader, RequestHeader, ResponseHeader,
     messages::{Request, Response},
 };
 use tokio::time::Instant;
@@ -28,11 +24,20 @@ use super::{
     FaultTest,
     case::{Case, Fault, Target},
     groups::Groups,
-    output::Identify,
     requests::{Observations, Summary},
+    run::STALL_TIME,
     service::Instance,
     timeline::Timeline,
 };
+use crate::fault::{ClusterFault, Fate, Route, Wire, can_fail, frames, usual_error};
+
+/// Every member of a group gets these now and then.
+const ROUTINE_ERRORS: [ErrorCode; 4] = [
+    ErrorCode::MemberIdRequired,
+    ErrorCode::RebalanceInProgress,
+    ErrorCode::UnknownMemberId,
+    ErrorCode::IllegalGeneration,
+];
 
 pub(super) struct SharedTraffic(Mutex<Traffic>);
 
@@ -40,7 +45,7 @@ pub(super) struct Traffic {
     pub(super) observed: Observations,
     pub(super) timeline: Timeline,
     case: Option<Case>,
-    identify: Identify,
+    inputs: BTreeSet<String>,
     outputs: Vec<String>,
     /// The open connections of the service.
     connections: BTreeMap<Route, Instance>,
@@ -62,7 +67,9 @@ pub(super) struct Traffic {
     commit_gap: Option<Duration>,
     last_write: Instant,
     hit: Option<Hit>,
-    blocked: Option<(Route, Block)>,
+    wire: Wire,
+    /// Each completes "the nodes refused".
+    refusals: BTreeSet<String>,
 }
 
 /// The request at which the fault has fired.
@@ -77,21 +84,10 @@ pub(super) struct Hit {
     pub(super) is_overtaken: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Route {
-    node: i32,
-    connection: ConnectionId,
-}
-
 struct Pending {
     header: RequestHeader,
-    /// With its position in the timeline. `None` for Metadata.
+    /// With its position in the timeline. `None` for a request that is not there.
     summary: Option<(Summary, usize)>,
-}
-
-enum Block {
-    Requests { held: Vec<Input>, is_released: bool },
-    Responses { must_close: bool },
 }
 
 impl SharedTraffic {
@@ -105,7 +101,7 @@ impl SharedTraffic {
             last_commits: BTreeMap::new(),
             commit_gap: None,
             case,
-            identify: test.identify.clone(),
+            inputs: test.input.iter().map(|(topic, _)| topic.clone()).collect(),
             outputs: test.outputs().cloned().collect(),
             connections: BTreeMap::new(),
             connects: BTreeMap::new(),
@@ -114,7 +110,8 @@ impl SharedTraffic {
             candidates: 0,
             last_write: Instant::now(),
             hit: None,
-            blocked: None,
+            wire: Wire::default(),
+            refusals: BTreeSet::new(),
         }))
     }
 
@@ -127,9 +124,9 @@ impl SharedTraffic {
         self.lock().observed.groups.clone()
     }
 
-    /// Adds an action of the test to the timeline.
-    pub(super) fn note(&self, text: String) {
-        self.lock().timeline.add(None, text, Vec::new());
+    /// Adds an action of the test to the timeline, and returns its position.
+    pub(super) fn note(&self, text: String) -> usize {
+        self.lock().timeline.add(None, text, Vec::new())
     }
 }
 
@@ -144,25 +141,15 @@ impl Interceptor for SharedTraffic {
                 traffic.connections.insert(Route { node, connection }, instance);
                 *traffic.connects.entry(instance).or_default() += 1;
             }
-            Input::ClientFrame { connection, ref frame } => {
-                let mut traffic = self.lock();
-                traffic.request(Route { node, connection }, frame.clone());
-                return traffic.unless_held(Route { node, connection }, input);
-            }
-            Input::ClientCredit { connection, .. } => {
-                return self.lock().unless_held(Route { node, connection }, input);
-            }
+            Input::ClientFrame { connection, ref mut frame } => self.lock().request(Route { node, connection }, frame),
             Input::ClientClosed { connection } => self.lock().forget(|route| route == Route { node, connection }),
             _ => {}
         }
-        Some(input)
+        self.lock().wire.input(node, input)
     }
 
     fn released(&self, node: i32) -> Vec<Input> {
-        match &mut self.lock().blocked {
-            Some((route, Block::Requests { held, is_released: true })) if route.node == node => mem::take(held),
-            _ => Vec::new(),
-        }
+        self.lock().wire.released(node)
     }
 
     fn effects(&self, node: i32, effects: &mut Effects) {
@@ -170,14 +157,7 @@ impl Interceptor for SharedTraffic {
         for send in &effects.client_sends {
             traffic.responses(node, send);
         }
-        if let Some((route, Block::Responses { must_close })) = &mut traffic.blocked
-            && route.node == node
-        {
-            effects.client_sends.retain(|send| send.connection != route.connection);
-            if mem::take(must_close) {
-                effects.client_aborts.push(route.connection);
-            }
-        }
+        traffic.wire.effects(node, effects);
     }
 }
 
@@ -220,6 +200,12 @@ impl Traffic {
         self.processes.extend(group.map(|group| (instance, group)));
     }
 
+    /// A line for the end of a message, if the nodes have refused any request.
+    pub(super) fn refusals(&self) -> Option<String> {
+        let all = Vec::from_iter(self.refusals.iter().cloned()).join("; ");
+        (!all.is_empty()).then(|| format!("\nThe nodes refused {all}"))
+    }
+
     pub(super) fn connects(&self, instance: Instance) -> usize {
         self.connects.get(&instance).copied().unwrap_or(0)
     }
@@ -230,14 +216,13 @@ impl Traffic {
 
     /// Lets the delayed requests arrive in their node's next turn.
     pub(super) fn release(&mut self) {
-        if let Some((_, Block::Requests { is_released, .. })) = &mut self.blocked {
-            *is_released = true;
-        }
+        self.wire.release();
     }
 
     /// A killed node reports no closed connections, and uses their ids again after its restart.
     pub(super) fn node_killed(&mut self, node: i32) {
         self.forget(|route| route.node == node);
+        self.wire.node_killed(node);
     }
 
     fn forget(&mut self, is_closed: impl Fn(Route) -> bool) {
@@ -246,38 +231,24 @@ impl Traffic {
         }
         self.connections.retain(|route, _| !is_closed(*route));
         self.pending.retain(|(route, _), _| !is_closed(*route));
-        self.blocked.take_if(|(route, _)| is_closed(*route));
     }
 
     fn set_paused(&self, route: Route, is_paused: bool) {
         self.processes.get(&self.connections[&route]).into_iter().for_each(|group| group.set_paused(is_paused));
     }
 
-    fn unless_held(&mut self, route: Route, input: Input) -> Option<Input> {
-        if let Some((blocked, Block::Requests { held, is_released })) = &mut self.blocked
-            && *blocked == route
-            && (!*is_released || !held.is_empty())
-        {
-            held.push(input);
-            return None;
-        }
-        Some(input)
-    }
-
-    /// Ignores a malformed request, which the node refuses.
-    fn request(&mut self, route: Route, frame: Bytes) {
+    fn request(&mut self, route: Route, frame: &mut Bytes) {
         let Some(&sender) = self.connections.get(&route) else { return };
-        let mut reader = Reader::new(frame);
-        let Ok(header) = RequestHeader::decode(&mut reader) else { return };
-        let Ok(request) = Request::decode(header.api_key, &mut reader, header.api_version) else { return };
+        let Some((header, request)) = decode(frame.clone()) else {
+            return self.refusals.extend(describe_unsupported(frame.clone()));
+        };
         let key = (route, header.correlation_id);
-        let Some(mut summary) = self.observed.request(sender, &request, &self.identify) else {
-            if header.api_key == ApiKey::Metadata {
-                self.pending.insert(key, Pending { header, summary: None });
-            }
+        let Some(mut summary) = self.observed.request(sender, &request) else {
+            self.pending.insert(key, Pending { header, summary: None });
             return;
         };
-        let event = self.timeline.add(Some(sender), mem::take(&mut summary.text), mem::take(&mut summary.records));
+        let records = summary.records.values().flatten().cloned().collect();
+        let event = self.timeline.add(Some(sender), mem::take(&mut summary.text), records);
         self.note_write(&summary);
         if summary.targets.contains(&Target::OffsetCommit)
             && let Some(gap) = self.last_commits.insert(sender, Instant::now()).map(|last| last.elapsed())
@@ -285,7 +256,15 @@ impl Traffic {
             self.commit_gap = Some(self.commit_gap.map_or(gap, |shortest| shortest.min(gap)));
         }
         match self.case_at(&summary) {
-            Some(case) if case.fault.precedes_execution() => self.aim(route, &summary, event),
+            Some(Case { fault: Fault::Cluster(ClusterFault::Fail), .. }) => {
+                if let Some(error) = usual_error(header.api_key)
+                    && can_fail(&request)
+                    && self.aim(route, &summary, event)
+                {
+                    return self.wire.fail(route, frame, &header, &request, error);
+                }
+            }
+            Some(case) if case.fault.precedes_execution() => _ = self.aim(route, &summary, event),
             // A service that does not wait for the response would finish its work before the kill.
             Some(case) if case.fault.kills_after_execution() && case.occurrence == self.candidates + 1 => {
                 self.stopped = Some((route, event));
@@ -306,15 +285,25 @@ impl Traffic {
         if !self.connections.contains_key(&route) {
             return;
         }
-        let mut frames = Bytes::from(send.slices.concat());
-        while let Ok(length) = frames.try_get_u32() {
-            let frame = frames.split_to(length as usize);
-            let Ok(correlation_id) = frame.clone().try_get_i32() else { continue };
-            let Some(Pending { header, summary }) = self.pending.remove(&(route, correlation_id)) else { continue };
-            let mut reader = Reader::new(frame);
+        for frame in frames(send) {
+            let Some(Pending { header, summary }) = self.pending.remove(&(route, frame.correlation_id)) else {
+                continue;
+            };
+            let mut reader = Reader::new(frame.content());
             let response = ResponseHeader::decode(&mut reader, header.api_key, header.api_version)
-                .and_then(|_| Response::decode(header.api_key, &mut reader, header.api_version));
-            let error = self.observed.response(response.expect("the node's own response is well-formed"));
+                .and_then(|_| Response::decode(header.api_key, &mut reader, header.api_version))
+                .expect("the node's own response is well-formed");
+            if let (Response::Produce(response), Some((summary, _))) = (&response, &summary) {
+                self.observed.acknowledge_records(summary, response);
+            }
+            if let Some(topic) = self.observed.delivered(&response).iter().find(|it| self.inputs.contains(it.as_str()))
+            {
+                self.input_delivered(route, topic);
+            }
+            let error = self.observed.response(response);
+            if let Some(error) = error.filter(|error| !error.is_retriable() && !ROUTINE_ERRORS.contains(error)) {
+                self.refusals.insert(format!("{} with {}", header.api_key, error.name()));
+            }
             let Some((summary, event)) = summary else { continue };
             self.timeline.add_result(event, error.map_or("ok", |error| error.name()));
             if error.is_none() {
@@ -322,6 +311,20 @@ impl Traffic {
             } else if self.stopped.take_if(|stopped| *stopped == (route, event)).is_some() {
                 self.set_paused(route, false);
             }
+        }
+    }
+
+    /// Counts a fetch that brings input. A fault at it lets the response pass, so that the service has work in hand.
+    fn input_delivered(&mut self, route: Route, topic: &str) {
+        let count = self.executed.entry(Target::Fetch).or_default();
+        *count += 1;
+        if self
+            .case
+            .as_ref()
+            .is_some_and(|it| it.target == Target::Fetch && it.fault != Fault::AbortInput && it.occurrence == *count)
+        {
+            let event = self.timeline.add(Some(self.connections[&route]), format!("Fetch {topic}"), Vec::new());
+            self.fire(route, event, "FAULT: the instance has input in hand");
         }
     }
 
@@ -357,22 +360,53 @@ impl Traffic {
         self.case.as_ref().filter(|case| is_counting && request.targets.contains(&case.target))
     }
 
-    /// Counts a request, and fires the fault if this is the one of the case.
-    fn aim(&mut self, route: Route, request: &Summary, event: usize) {
-        let Some(&Case { fault, occurrence, .. }) = self.case_at(request) else { return };
+    /// Counts a request, and fires the fault if this is the one of the case. Returns whether it is.
+    fn aim(&mut self, route: Route, request: &Summary, event: usize) -> bool {
+        let Some(&Case { fault, occurrence, .. }) = self.case_at(request) else { return false };
         self.candidates += 1;
         if self.candidates != occurrence {
-            return;
+            return false;
         }
-        let block = if fault.precedes_execution() {
-            self.timeline.add_result(event, "FAULT: the request is held back");
-            Block::Requests { held: Vec::new(), is_released: false }
-        } else {
-            self.timeline.add_result(event, "FAULT: the response is lost");
-            Block::Responses { must_close: fault == Fault::LoseResponse }
+        let what = match fault {
+            Fault::Cluster(ClusterFault::Fail) => "FAULT: the request fails",
+            _ if fault.precedes_execution() => {
+                self.wire.hold_requests(route);
+                "FAULT: the request is held back"
+            }
+            Fault::Cluster(ClusterFault::Delay | ClusterFault::HangNode) => {
+                self.wire.strike_now(route, Fate::Delay(STALL_TIME));
+                "FAULT: the response is late"
+            }
+            _ => {
+                let breaks = fault == Fault::Cluster(ClusterFault::LoseResponse);
+                self.wire.strike_now(route, if breaks { Fate::Break } else { Fate::Silence });
+                "FAULT: the response is lost"
+            }
         };
-        self.blocked = Some((route, block));
+        self.fire(route, event, what);
+        true
+    }
+
+    fn fire(&mut self, route: Route, event: usize, what: &str) {
+        self.timeline.add_result(event, what);
         let sender = self.connections[&route];
         self.hit = Some(Hit { sender, node: route.node, time: Instant::now(), event, is_overtaken: false });
     }
+}
+
+/// `None` for a request that the node does not take either.
+fn decode(frame: Bytes) -> Option<(RequestHeader, Request)> {
+    let mut reader = Reader::new(frame);
+    let header = RequestHeader::decode(&mut reader).ok().filter(RequestHeader::version_is_supported)?;
+    let request = Request::decode(header.api_key, &mut reader, header.api_version).ok()?;
+    Some((header, request))
+}
+
+fn describe_unsupported(mut frame: Bytes) -> Option<String> {
+    let key = frame.try_get_i16().ok()?;
+    let version = frame.try_get_i16().ok()?;
+    let name = kauri_protocol::api::name(key).map_or_else(|| format!("the request {key}"), str::to_owned);
+    // A client tries its newest ApiVersions first, and gets a response in any case.
+    (key != ApiKey::ApiVersions as i16)
+        .then(|| format!("{name} version {version} as unsupported or malformed, and closed its connection"))
 }

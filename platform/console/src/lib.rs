@@ -101,6 +101,28 @@ pub struct DevNodes {
     /// Whether each node runs.
     pub running: watch::Receiver<BTreeMap<i32, bool>>,
     pub switches: mpsc::Sender<Switch>,
+    pub faults: Arc<dyn DevFaults>,
+}
+
+/// Carries out the requests below `/api/faults`. The console only checks who may send them.
+pub trait DevFaults: Send + Sync {
+    /// Injects the fault that the body describes, and returns its description once it is in force.
+    fn inject(&self, admin: Admin, body: serde_json::Value) -> FaultCall<'_, serde_json::Value>;
+
+    /// The descriptions of the faults since the last `clear`. Each has an `id`.
+    fn list(&self) -> Vec<serde_json::Value>;
+
+    /// Ends all faults.
+    fn clear(&self) -> FaultCall<'_, ()>;
+}
+
+pub type FaultCall<'a, T> = std::pin::Pin<Box<dyn Future<Output = Result<T, FaultError>> + Send + 'a>>;
+
+/// Why a fault is not in force, as a sentence.
+pub enum FaultError {
+    /// The request is wrong.
+    Invalid(String),
+    Failed(String),
 }
 
 /// A request to start a node, or to end it as a crash would.

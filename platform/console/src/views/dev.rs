@@ -1,13 +1,15 @@
-//! The buttons that kill and start the nodes of `kauri dev`. Every page has them, so they work without a cluster.
+//! The faults of `kauri dev`, and the buttons that kill and start its nodes. Every page has those, so they work without
+//! a cluster.
 
-use axum::{Json, extract::Path, http::StatusCode};
+use axum::{Json, extract::Path, http::StatusCode, response::IntoResponse};
 use maud::{Markup, html};
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::done;
 use crate::{
-    DevNodes, Switch,
+    DevNodes, FaultError, Switch,
     problem::Problem,
     visit::{Reply, Visit},
 };
@@ -31,6 +33,35 @@ pub(super) async fn switch(visit: Visit, Path(node): Path<i32>, Json(request): J
     done(&if request.running { format!("Node {node} is starting.") } else { format!("Node {node} was killed.") })
 }
 
+pub(super) async fn inject_fault(visit: Visit, Json(body): Json<Value>) -> Reply {
+    let fault = dev_nodes(&visit)?.faults.inject(visit.admin()?, body).await?;
+    Ok(Json(fault).into_response())
+}
+
+pub(super) async fn list_faults(visit: Visit) -> Reply {
+    Ok(Json(json!({ "faults": dev_nodes(&visit)?.faults.list() })).into_response())
+}
+
+pub(super) async fn show_fault(visit: Visit, Path(id): Path<u64>) -> Reply {
+    let fault = dev_nodes(&visit)?.faults.list().into_iter().find(|fault| fault["id"] == id);
+    let fault = fault.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, format!("there is no fault {id}")))?;
+    Ok(Json(fault).into_response())
+}
+
+pub(super) async fn clear_faults(visit: Visit) -> Reply {
+    dev_nodes(&visit)?.faults.clear().await?;
+    done("All faults have ended.")
+}
+
+impl From<FaultError> for Problem {
+    fn from(error: FaultError) -> Self {
+        match error {
+            FaultError::Invalid(reason) => Self::new(StatusCode::BAD_REQUEST, reason),
+            FaultError::Failed(reason) => Self::new(StatusCode::SERVICE_UNAVAILABLE, reason),
+        }
+    }
+}
+
 pub(crate) fn switches(visit: &Visit) -> Markup {
     let Ok(dev) = dev_nodes(visit) else { return html! {} };
     let nodes = dev.running.borrow().clone();
@@ -51,10 +82,18 @@ pub(crate) fn switches(visit: &Visit) -> Markup {
 
 fn dev_nodes(visit: &Visit) -> Result<&DevNodes, Problem> {
     visit.session()?;
-    let not_found = || Problem::new(StatusCode::NOT_FOUND, "only the console of `kauri dev` can kill and start nodes");
+    let not_found = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "only the console of `kauri dev` can kill and start nodes, or inject faults",
+        )
+    };
     let dev = visit.console.setup.dev.as_ref().ok_or_else(not_found)?;
     if let Some(administrator) = visit.other_administrator() {
-        return Err(Problem::new(StatusCode::FORBIDDEN, format!("only {administrator} may kill and start nodes")));
+        return Err(Problem::new(
+            StatusCode::FORBIDDEN,
+            format!("only {administrator} may kill and start nodes, or inject faults"),
+        ));
     }
     Ok(dev)
 }

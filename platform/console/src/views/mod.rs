@@ -118,6 +118,8 @@ pub(crate) fn router() -> Router {
         .route("/access/users", post(users::add).patch(users::set_password).delete(users::remove))
         .route("/access/acls", post(acls::add).delete(acls::remove))
         .route("/nodes/{node}", post(dev::switch))
+        .route("/faults", post(dev::inject_fault).get(dev::list_faults).delete(dev::clear_faults))
+        .route("/faults/{id}", get(dev::show_fault))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .route("/session", post(login::log_in).delete(login::log_out).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)));
     let mut router = views.route("/", get(cluster::show)).nest("/api", api);

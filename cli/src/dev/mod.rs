@@ -2,11 +2,20 @@
 //!
 //! Each node has its own listeners, data directory and threads; they talk through real sockets.
 
+mod command;
+mod faults;
+mod nodes;
+mod requests;
+mod scratch;
+
 use std::{
+    cell::OnceCell,
     collections::BTreeSet,
     fs,
     net::{IpAddr, TcpListener},
     path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
 };
 
 use clap::Args;
@@ -22,17 +31,17 @@ use kauri_core::{
     limits::NODE_TEXT_BYTES_MAX,
     security::ADMIN,
 };
+use serde_json::json;
 use slog::Logger;
-use tempfile::TempDir;
 use tokio::sync::mpsc;
 
+use self::{faults::Injector, nodes::DevNodes, scratch::Scratch};
 use super::{
     access::Access,
     cluster::{block_on, cluster_config},
     console::Console,
-    dev_nodes::DevNodes,
     failure::{CommandError, ExitStatus, Failure},
-    key, registry,
+    key, print_failure, registry,
     running::{self, Running, Switches},
     say,
     server::is_beyond_loopback,
@@ -46,24 +55,28 @@ const CA_FILE: &str = "ca.pem";
 const PORT: u16 = 9092;
 const NODES_DEFAULT: u16 = 3;
 
-/// Runs a whole cluster in this process until Ctrl-C
+/// Runs a whole cluster in this process until Ctrl-C, or beside a command
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri dev                                three nodes on 127.0.0.1:9092 to 9094\n  \
+                        kauri dev -- pytest                      an empty cluster for one run of a test suite\n  \
                         kauri dev --nodes 1 --port 19092         one node on another port\n  \
                         kauri dev --nodes 5                      adds nodes to the cluster of the last start\n  \
                         kauri dev --ephemeral                    forget everything at the end\n  \
                         kauri dev --remote-storage ./tier        topics may keep old records there\n  \
                         kauri dev --secure                       with TLS, logins and access rules\n  \
-                        kauri dev --insecure --external host.docker.internal:19092     also for containers")]
+                        kauri dev --insecure --external host.docker.internal:19092     also for containers\n\n\
+                        COMMAND gets KAURI_BOOTSTRAP, KAURI_REGISTRY and KAURI_CONSOLE, and `kauri` exits with its code: \
+                        127 if it does not exist, and 125 if the cluster fails.")]
 pub(super) struct Dev {
     /// The number of nodes; a higher number than before grows the cluster [default: 3, or as many as the data directory
     /// holds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     nodes: Option<u16>,
     /// The first node's port on 127.0.0.1; the other nodes use the following ports, and 0 picks free ports
-    #[arg(long, value_name = "PORT", default_value_t = PORT)]
-    port: u16,
+    /// [default: 9092, or 0 with a command]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
     /// Where to keep the data of all nodes [default: kauri/dev in the user's state directory]
     #[arg(long, value_name = "DIR", value_parser = one_directory)]
     data_dir: Option<PathBuf>,
@@ -103,6 +116,22 @@ pub(super) struct Dev {
     /// The log format: human or json
     #[arg(long, value_name = "FORMAT", default_value = "human")]
     log_format: LogFormat,
+    /// Print the addresses as one line of JSON when the cluster is ready
+    #[arg(long, conflicts_with = "command")]
+    json: bool,
+    /// Run this beside the cluster, which is empty unless --data-dir is given, and stop when it ends
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+/// How a cluster that serves is reached.
+struct Addresses {
+    bootstrap: Vec<String>,
+    external: Vec<String>,
+    console: Option<String>,
+    registry: Option<String>,
+    /// The path of its file.
+    cluster_key: Option<String>,
 }
 
 /// Why `kauri dev` does not start.
@@ -133,17 +162,40 @@ impl CommandError for DevError {
 }
 
 impl Dev {
+    pub(super) fn has_command(&self) -> bool {
+        !self.command.is_empty()
+    }
+
     pub(super) fn run(self) -> Result<(), Failure> {
+        self.serve().map(drop)
+    }
+
+    pub(super) fn run_command(self) -> ExitCode {
+        match self.serve() {
+            Ok(Some(code)) => return code.into(),
+            Ok(None) => eprintln!("kauri: interrupted before the command had started"),
+            Err(failure) => print_failure(&failure),
+        }
+        command::CLUSTER_FAILED.into()
+    }
+
+    fn port(&self) -> u16 {
+        self.port.unwrap_or(if self.has_command() { 0 } else { PORT })
+    }
+
+    /// Returns the exit code of the command, if one has run.
+    fn serve(&self) -> Result<Option<u8>, Failure> {
         if self.external.is_some() && !self.secure && !self.insecure {
             return Err(DevError::OpenPort("--external").into());
         }
         let mut console = self.console_settings()?;
-        let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
+        let is_disposable = self.has_command() && self.data_dir.is_none();
+        let directory = Directory::choose(self.data_dir.clone(), self.ephemeral || is_disposable)?;
         refuse_server_directory(directory.path())?;
         let ids = self.ids(directory.path())?;
         let nodes = u16::try_from(ids.len()).unwrap_or(u16::MAX);
         // Bind all ports first, so that a taken port does not leave a partial cluster.
-        let client_listeners = bind_ports("--port", &endpoint(self.port), nodes)?;
+        let client_listeners = bind_ports("--port", &endpoint(self.port()), nodes)?;
         let mut external_listeners = self.external_listeners(nodes)?.into_iter();
         let peer_listeners = peer_listeners(nodes)?;
         let is_formed = ids.iter().any(|node| has_cluster(&node_directory(directory.path(), *node)));
@@ -159,7 +211,10 @@ impl Dev {
         }
         let mut running = Running::new(log.logger.clone());
         let removed = running.watch_removals();
-        let mut members = DevNodes::new(self.secure.then(|| directory.path().join(KEY_FILE)), log.logger.clone());
+        let (switches, requests) = mpsc::channel(1);
+        let injector = Arc::new(Injector::new(switches.clone()));
+        let key_file = self.secure.then(|| directory.path().join(KEY_FILE));
+        let mut members = DevNodes::new(key_file.clone(), is_disposable, Arc::clone(&injector), log.logger.clone());
         let mut sockets: Vec<Vec<TcpListener>> = client_listeners.into_iter().map(|socket| vec![socket]).collect();
         for (config, sockets) in configs.iter_mut().zip(&mut sockets) {
             if let Some((socket, listener)) = external_listeners.next() {
@@ -169,8 +224,8 @@ impl Dev {
             config.directory = node_directory(directory.path(), config.node).display().to_string();
             config.remote_storage.clone_from(&self.remote_storage);
         }
-        let (switches, requests) = mpsc::channel(1);
-        let switchable = kauri_console::DevNodes { running: members.states(), switches };
+
+        let switchable = kauri_console::DevNodes { running: members.states(), switches, faults: injector };
         let registry = self.start_registry(&configs, directory.path(), key.as_ref(), &log.logger)?;
         console.registry.clone_from(&registry);
         let console = Console::new(console, &configs, members.security(&configs[0]).as_ref())?;
@@ -178,8 +233,15 @@ impl Dev {
         for ((config, sockets), peer_listener) in configs.iter().zip(sockets).zip(peer_listeners) {
             members.start(&mut running, config.clone(), sockets, peer_listener)?;
         }
+        let addresses = OnceCell::new();
+        let mut code = None;
+        let command = self.has_command().then(|| {
+            Box::pin(async {
+                code = Some(command::run(&self.command, addresses.get().expect("the nodes serve")).await);
+            }) as _
+        });
         let result = running.run(
-            Some(Switches { requests, apply_switch: &mut |running, switch| members.apply_switch(running, switch) }),
+            Some(Switches { requests, nodes: &mut members, command }),
             // Print only serving nodes: a node that had not yet learned of its removal starts and then exits.
             |nodes| {
                 let of_listener = |position: usize| -> Vec<String> {
@@ -189,16 +251,17 @@ impl Dev {
                         .filter_map(|it| it.listeners.get(position));
                     listeners.map(|listener| listener.advertised.to_string()).collect()
                 };
-                if nodes.is_empty() {
-                    Ok(())
-                } else {
-                    say(&directory.greeting(
-                        &of_listener(0),
-                        &of_listener(1),
-                        [("console", &console), ("schema registry", &registry)],
-                        key.as_ref(),
-                    ))
+                let addresses = addresses.get_or_init(|| Addresses {
+                    bootstrap: of_listener(0),
+                    external: of_listener(1),
+                    console,
+                    registry,
+                    cluster_key: key_file.map(|path| path.display().to_string()),
+                });
+                if nodes.is_empty() || self.has_command() {
+                    return Ok(());
                 }
+                say(&if self.json { directory.json(addresses) } else { directory.greeting(addresses, key.as_ref()) })
             },
             |nodes| {
                 let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
@@ -211,7 +274,8 @@ impl Dev {
             let path = node_directory(directory.path(), node);
             fs::remove_dir_all(&path).map_err(|error| Failure::Write { path, error })?;
         }
-        result
+        result?;
+        code.transpose().map_err(Failure::System)
     }
 
     /// Serves the registry on a thread of its own, and returns its address.
@@ -230,7 +294,7 @@ impl Dev {
             }
             Some(ConsoleListen::At(at)) => listen(at)?,
             // Commands take the default registry for that of the default cluster.
-            None => listen(&endpoint(if self.port == PORT { registry::PORT } else { 0 })).or_else(|_| {
+            None => listen(&endpoint(if self.port() == PORT { registry::PORT } else { 0 })).or_else(|_| {
                 slog::warn!(
                     logger,
                     "the schema registry has another port, because its default is taken; give commands --registry"
@@ -260,7 +324,7 @@ impl Dev {
     }
 
     fn console_settings(&self) -> Result<ConsoleSettings, Failure> {
-        let free_port = (self.port == 0).then(|| ConsoleListen::At(endpoint(0)));
+        let free_port = (self.port() == 0).then(|| ConsoleListen::At(endpoint(0)));
         let settings = ConsoleSettings {
             listen: self.console.clone().or(free_port),
             connect: self.connect.clone(),
@@ -406,14 +470,14 @@ fn port(listener: &TcpListener) -> Result<u16, Failure> {
 enum Directory {
     Kept(PathBuf),
     /// Removed at the end.
-    Ephemeral(TempDir),
+    Ephemeral(Scratch),
 }
 
 impl Directory {
     fn choose(named: Option<PathBuf>, ephemeral: bool) -> Result<Self, Failure> {
         if ephemeral {
             let unusable = |error| DataDirectoryError::Unusable { path: std::env::temp_dir(), error };
-            return Ok(Self::Ephemeral(TempDir::with_prefix("kauri-dev-").map_err(unusable)?));
+            return Ok(Self::Ephemeral(Scratch::new().map_err(unusable)?));
         }
         let path = match named {
             Some(path) => path,
@@ -430,14 +494,24 @@ impl Directory {
         }
     }
 
-    fn greeting(
-        &self,
-        bootstrap: &[String],
-        external: &[String],
-        servers: [(&str, &Option<String>); 2],
-        key: Option<&ClusterKey>,
-    ) -> String {
-        let (count, all, one) = (bootstrap.len(), bootstrap.join(","), &bootstrap[0]);
+    fn json(&self, Addresses { bootstrap, external, console, registry, cluster_key }: &Addresses) -> String {
+        let line = json!({
+            "bootstrap": bootstrap.join(","),
+            "external": (!external.is_empty()).then(|| external.join(",")),
+            "console": console,
+            "registry": registry,
+            "data_dir": self.path().display().to_string(),
+            "cluster_key": cluster_key,
+        });
+        format!("{line}\n")
+    }
+
+    fn greeting(&self, addresses: &Addresses, key: Option<&ClusterKey>) -> String {
+        let Addresses { bootstrap, external, console, registry, .. } = addresses;
+        let servers = [("console", console), ("schema registry", registry)];
+        let count = bootstrap.len();
+        let all = bootstrap.join(",");
+        let one = &bootstrap[0];
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         let data = match self {
             Self::Kept(path) => format!("{} (used again at the next start)", path.display()),

@@ -6,6 +6,7 @@ use std::{
     collections::BTreeMap,
     net::TcpListener,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use kauri::{
@@ -13,6 +14,7 @@ use kauri::{
     os,
     settings::SecuritySettings,
     store::Store,
+    testing::{Switches, start_faulty},
 };
 use kauri_console::Switch;
 use kauri_core::{
@@ -22,14 +24,18 @@ use kauri_core::{
 use slog::{Logger, o, warn};
 use tokio::{net::TcpSocket, sync::watch};
 
-use super::{
+use super::faults::{Handle, Injector};
+use crate::{
     failure::Failure,
-    running::{self, Running},
+    running::{self, Running, Switchable},
 };
 
 pub(super) struct DevNodes {
     /// `None` without security.
     cluster_key: Option<PathBuf>,
+    /// The data is removed after a command, so it is not synced, and the nodes need no shutdown.
+    is_disposable: bool,
+    injector: Arc<Injector>,
     logger: Logger,
     configs: BTreeMap<NodeId, NodeConfig>,
     /// Whether each node runs.
@@ -39,9 +45,21 @@ pub(super) struct DevNodes {
 }
 
 impl DevNodes {
-    pub(super) fn new(cluster_key: Option<PathBuf>, logger: Logger) -> Self {
-        let (configs, states, held_ports) = Default::default();
-        Self { cluster_key, logger, configs, states, held_ports }
+    pub(super) fn new(
+        cluster_key: Option<PathBuf>,
+        is_disposable: bool,
+        injector: Arc<Injector>,
+        logger: Logger,
+    ) -> Self {
+        Self {
+            cluster_key,
+            is_disposable,
+            injector,
+            logger,
+            configs: BTreeMap::new(),
+            states: watch::Sender::default(),
+            held_ports: BTreeMap::new(),
+        }
     }
 
     pub(super) fn states(&self) -> watch::Receiver<BTreeMap<i32, bool>> {
@@ -62,7 +80,8 @@ impl DevNodes {
     ) -> Result<(), Failure> {
         let node = config.node;
         self.configs.insert(node, config.clone());
-        let data_directory = DataDirectory::open(Path::new(&config.directory))?;
+        let open = if self.is_disposable { DataDirectory::open_temporary } else { DataDirectory::open };
+        let data_directory = open(Path::new(&config.directory))?;
         let security = self.security(&config).map(|settings| settings.load(&mut config)).transpose()?;
         let setup = NodeSetup {
             name: format!("node-{node}"),
@@ -75,28 +94,20 @@ impl DevNodes {
             resources: config.resources,
             logger: self.logger.new(o!("broker" => node.0)),
         };
-        running.start(config, setup)?;
+        let switches = Arc::<Switches>::default();
+        let started = start_faulty(setup, config, Arc::clone(&switches), Some(self.injector.requests.clone()))
+            .map_err(Failure::System)?;
+        self.injector.node_started(node.0, Handle { switches, state: started.state() });
+        running.add(node, started);
         self.set_state(node, true);
         Ok(())
     }
 
-    pub(super) fn apply_switch(&mut self, running: &mut Running, Switch { node, runs, done }: Switch) {
-        let (state, node) = (self.states.borrow().get(&node).copied(), NodeId(node));
-        let result = match (state, runs) {
-            (Some(true), false) => {
-                self.kill(running, node);
-                Ok(())
-            }
-            (Some(false), true) => self.restart(running, node).map_err(|failure| failure.to_string()),
-            _ => Ok(()),
-        };
-        // The browser may have gone.
-        drop(done.send(result));
-    }
-
     fn kill(&mut self, running: &mut Running, node: NodeId) {
         warn!(self.logger, "the console kills a node"; "node" => node.0);
+        self.injector.set(node.0, |faults| faults.is_killed = true);
         running.kill(node);
+        self.injector.requests.node_killed(node.0);
         let config = &self.configs[&node];
         let endpoints = config.listeners.iter().map(|listener| listener.listen.clone()).chain([peer_endpoint(config)]);
         let held = endpoints.filter_map(|endpoint| os::hold_port(endpoint.to_string().parse().ok()?).ok()?.1);
@@ -115,6 +126,32 @@ impl DevNodes {
 
     fn set_state(&self, node: NodeId, runs: bool) {
         self.states.send_modify(|states| states.extend([(node.0, runs)]));
+    }
+}
+
+impl Switchable for DevNodes {
+    fn apply_switch(&mut self, running: &mut Running, Switch { node, runs, done }: Switch) {
+        let state = self.states.borrow().get(&node).copied();
+        let node = NodeId(node);
+        let result = match (state, runs) {
+            (Some(true), false) => {
+                self.kill(running, node);
+                Ok(())
+            }
+            (Some(false), true) => self.restart(running, node).map_err(|failure| failure.to_string()),
+            _ => Ok(()),
+        };
+        // The browser may have gone.
+        drop(done.send(result));
+    }
+
+    fn prepare_stop(&mut self, running: &mut Running) {
+        if !self.is_disposable {
+            return self.configs.keys().for_each(|node| self.injector.heal(node.0));
+        }
+        // All stop first, so that none warns of the end of another.
+        self.configs.keys().for_each(|node| self.injector.set(node.0, |faults| faults.is_killed = true));
+        self.configs.keys().for_each(|node| running.kill(*node));
     }
 }
 
