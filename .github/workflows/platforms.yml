@@ -54,10 +54,16 @@ jobs:
       - run: deploy/package --output .
       - name: The tag names the version
         run: target/release/kauri --version | grep -F "kauri ${GITHUB_REF_NAME#v} "
+      - name: The release needs npm's launcher only once
+        if: matrix.system != 'linux-x86_64'
+        run: rm "kauri-bin-${GITHUB_REF_NAME#v}.tgz"
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.system }}
-          path: kauri-*.tar.gz*
+          path: |
+            kauri-*.tar.gz*
+            kauri_bin-*.whl
+            kauri-bin-*.tgz
           if-no-files-found: error
 
   # CI's own `kauri` has other features than the one that is shipped. .ci/run does not support macOS.
@@ -138,4 +144,6 @@ jobs:
         run: |
           cat kauri-*.sha256 >SHA256SUMS
           sha256sum --check SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." kauri-*.tar.gz SHA256SUMS
+          sha256sum kauri_bin-*.whl kauri-bin-*.tgz >>SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." \
+            kauri-*.tar.gz kauri_bin-*.whl kauri-bin-*.tgz SHA256SUMS
