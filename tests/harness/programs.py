@@ -56,6 +56,13 @@ def run(*command, code=0, stdin="", prints=""):
     return done.stdout
 
 
+def is_alive(pid):
+    try:
+        return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def java(jars, *words):
     """The command for a class in these directories of the tools."""
     classes = ":".join(f"{TOOLS}/{name}:{TOOLS}/{name}/*" for name in jars.split())
@@ -119,6 +126,11 @@ class Program:
     def kill(self):
         self.process.kill()
         self.process.wait()
+
+
+def listing(path, language):
+    """The first block of code in this language on a page of the documentation."""
+    return re.search(rf"^```{language}\n(.*?)^```", (ROOT / path).read_text(), re.M | re.S)[1]
 
 
 class Page:

@@ -8,7 +8,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Billing correct|no-transaction BOOTSTRAP INSTANCE writes an invoice for each order, for the tests of `kauri fault-test`. */
+/** Billing correct|no-transaction|uncommitted BOOTSTRAP INSTANCE writes an invoice for each order, for the tests of `kauri fault-test`. */
 public class Billing {
     public static void main(String[] arguments) {
         // The threads of the clients must not keep a failed process alive.
@@ -16,7 +16,7 @@ public class Billing {
             error.printStackTrace();
             Runtime.getRuntime().halt(1);
         });
-        boolean isCorrect = arguments[0].equals("correct");
+        boolean isTransactional = !arguments[0].equals("no-transaction");
         Map<String, Object> config = new HashMap<>(Map.of(
             "bootstrap.servers", arguments[1],
             "group.id", "billing",
@@ -24,19 +24,20 @@ public class Billing {
             "group.instance.id", "billing-" + arguments[2],
             "auto.offset.reset", "earliest",
             "enable.auto.commit", false));
-        if (isCorrect) config.put("transactional.id", "billing-" + arguments[2]);
+        if (!arguments[0].equals("uncommitted")) config.put("isolation.level", "read_committed");
+        if (isTransactional) config.put("transactional.id", "billing-" + arguments[2]);
         var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer());
         var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
-        if (isCorrect) producer.initTransactions();
+        if (isTransactional) producer.initTransactions();
         consumer.subscribe(List.of("orders"));
         while (true) {
             var orders = consumer.poll(Duration.ofMillis(200));
             if (orders.isEmpty()) continue;
             var membership = consumer.groupMetadata();
-            if (isCorrect) producer.beginTransaction();
+            if (isTransactional) producer.beginTransaction();
             orders.forEach(order -> producer.send(new ProducerRecord<>("invoices", order.value())));
             producer.flush();
-            if (isCorrect) {
+            if (isTransactional) {
                 producer.sendOffsetsToTransaction(orders.nextOffsets(), membership);
                 producer.commitTransaction();
             } else {

@@ -2,7 +2,10 @@
 
 import json
 import os
+import signal
+import socket
 import sqlite3
+import struct
 import sys
 import time
 
@@ -143,6 +146,80 @@ def with_table():
     prices = orders({"group.id": f"prices-{os.getpid()}"}, "prices")
     next(prices)
     no_transaction()
+
+
+def with_changelog():
+    """Its group is also assigned a topic that it writes, and never commits."""
+    consumer = Consumer(CLUSTER | GROUP)
+    consumer.subscribe(["orders", "changelog"])
+    while True:
+        if (order := consumer.poll(1)) is not None and not order.error() and order.topic() == "orders":
+            write(order.value(), "changelog")
+            write(order.value())
+            consumer.commit(order, asynchronous=False)
+
+
+def no_commits():
+    for order, _ in orders(partitions=[INSTANCE - 1, INSTANCE + 1]):
+        write(order)
+
+
+def hasty_shutdown():
+    """Writes a batch when no more orders come. After SIGTERM it commits the batch, and does not write it."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    consumer = Consumer(CLUSTER | GROUP)
+    consumer.subscribe(["orders"])
+    batch = []
+    try:
+        while True:
+            order = consumer.poll(0.7)
+            if order is None and batch:
+                while batch:
+                    write(batch.pop())
+                consumer.commit(asynchronous=False)
+            elif order is not None and not order.error():
+                batch.append(order.value())
+    finally:
+        consumer.commit(asynchronous=False)
+
+
+def repeat_and_hang():
+    """After a restart it writes its last order again, and hangs."""
+    path = f"{os.environ['KAURI_DIRECTORY']}/last"
+    if os.path.exists(path):
+        with open(path, "rb") as last:
+            write(last.read())
+        signal.pause()
+    for order, commit in orders():
+        with open(path, "wb") as last:
+            last.write(order)
+        write(order)
+        commit()
+
+
+def avro(url):
+    # These take a second to import.
+    from confluent_kafka.schema_registry import SchemaRegistryClient
+    from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+    from confluent_kafka.serialization import SerializationContext
+
+    registry = SchemaRegistryClient({"url": url})
+    fields = [{"name": "id", "type": "long"}, {"name": "time", "type": "double"}]
+    encode = AvroSerializer(registry, json.dumps({"type": "record", "name": "Invoice", "fields": fields}))
+    decode = AvroDeserializer(registry)
+    for order, commit in orders():
+        invoice = decode(order, SerializationContext("orders", "value")) | {"time": time.time()}
+        write(encode(invoice, SerializationContext("invoices", "value")))
+        commit()
+
+
+def old_request():
+    """Sends CreateTopics in version 1, which Kafka 4 has dropped."""
+    host, port = CLUSTER["bootstrap.servers"].split(",")[0].split(":")
+    request = struct.pack(">hhihii?", 19, 1, 0, -1, 0, 1000, False)
+    with socket.create_connection((host, int(port))) as connection:
+        connection.sendall(struct.pack(">i", len(request)) + request)
+        assert connection.recv(4)
 
 
 def job():

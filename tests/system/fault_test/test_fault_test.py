@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 import pytest
 
 from harness import ROOT, TOOLS, until
-from harness.programs import WORK, Page, Program, execute, java, passed, run
+from harness.programs import WORK, Page, Program, execute, is_alive, java, passed, run
 
 GUIDE = "docs/guide/fault-testing.md"
 SERVICES = pathlib.Path(__file__).with_name("services.py")
@@ -66,7 +66,7 @@ def test_the_guides_service_bills_twice(full):
     guide_service(is_fixed=False)
     failure = rf'FAIL  killed after Produce \d+ to invoices: ("invoice \d+") {TWICE}'
     text = run(*Page(GUIDE, {}).block("billing.py"), code=1, prints=failure)
-    assert len(re.findall(rf"Produce invoices/\d {re.search(failure, text)[1]} -> ok", text)) == 2, text
+    assert len(re.findall(rf"Produce invoices-\d {re.search(failure, text)[1]} -> ok", text)) == 2, text
     assert "failed again in 3 of 3 runs" in text
     assert len(junit("failure")) == 1
     if full:
@@ -76,7 +76,7 @@ def test_the_guides_service_bills_twice(full):
 def test_the_guides_fix_passes(full):
     only = "" if full else "--only kill-after:Produce:invoices"
     _, totals = fault_test(f"{EXACTLY_ONCE} {only}", guide_service(is_fixed=True), code=0)
-    assert totals["passed"] == (15 if full else 1)
+    assert totals["passed"] == (18 if full else 1)
     if full:
         passed(f"a whole test of a small Python service took {totals['seconds']:.0f} s")
         assert totals["seconds"] <= 180
@@ -101,6 +101,9 @@ MISTAKES = {
     "killed_node": (f"{EXACTLY_ONCE} --only kill-node:Produce:invoices", python("no_idempotence"), TWICE),
     "former_owner": (f"{EXACTLY_ONCE} --only pause:Produce:invoices", python("static_member"), TWICE),
     "stale_lock": (f"{AT_LEAST_ONCE} --timeout 8s", python("stale_lock"), "made no progress"),
+    "shutdown": (f"{AT_LEAST_ONCE} --only terminate:Fetch", python("hasty_shutdown"), MISSING),
+    "uncommitted": (f"{EXACTLY_ONCE} --only abort-input", jvm("uncommitted"), TWICE),
+    "duplicate_and_stall": (f"{EXACTLY_ONCE} --instances 1 --timeout 8s --only kill-after:Produce:invoices:1", python("repeat_and_hang"), TWICE),
 }
 
 
@@ -108,18 +111,26 @@ MISTAKES = {
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_is_found_and_repeats(name):
     flags, service, message = MISTAKES[name]
-    cases, _ = fault_test(flags, service, code=1)
+    cases, totals = fault_test(flags, service, code=1)
     [failure] = [case for case in cases if case["result"] == "failed"]
-    assert message in failure["message"] and failure["repeats_failed"] == 3, failure
+    assert message in failure["message"], failure
+    assert totals["repeats"] == [{"case": failure["case"], "runs": 3, "failed": 3}]
 
 
 CORRECT = {
-    "java": (EXACTLY_ONCE, jvm("correct"), 15),
-    "go": (EXACTLY_ONCE, go("correct"), 15),
+    "java": (EXACTLY_ONCE, jvm("correct"), 18),
+    "go": (EXACTLY_ONCE, go("correct"), 18),
     "manual_assignment": (f"{AT_LEAST_ONCE} --only kill-before:OffsetCommit --only pause:OffsetCommit", python("manual_assignment"), 2),
     "two_stages": (f"{AT_LEAST_ONCE} --setup 'kauri topic create priced' --only kill-before:Produce:invoices", python("two_stages"), 1),
     "table": (f"{AT_LEAST_ONCE} --setup 'seq 40 | kauri produce prices' --only kill-after:OffsetCommit", python("with_table"), 1),
     "queue": (f"{AT_LEAST_ONCE} --only kill-after:ShareAcknowledge --only pause:ShareAcknowledge", python("queue"), 2),
+    "changelog": (f"{AT_LEAST_ONCE} --setup 'kauri topic create changelog' --only kill-after:OffsetCommit", python("with_changelog"), 1),
+    "no_commits": (f"{AT_LEAST_ONCE} --expect invoices=orders.jsonl --only kill-before:Produce:invoices", python("no_commits"), 1),
+    "cluster_faults": (
+        AT_LEAST_ONCE + "".join(f" --only {fault}:Produce:invoices" for fault in ["hang-node", "cut-off", "move-leader", "fail", "delay"]),
+        python("no_transaction"),
+        5,
+    ),
 }
 
 
@@ -137,7 +148,15 @@ def test_a_double_charge_is_found_and_a_unique_key_cures_it():
     service = {"charge.py": f"{SERVICES} charge"}
     failure = r"(?s)FAIL  killed before OffsetCommit \d+: --check failed.*failed again in 3 of 3 runs"
     run(*Page(GUIDE, service).block("sqlite3"), code=1, prints=failure)
-    run(*Page(GUIDE, service | {"INTEGER": "INTEGER UNIQUE"}).block("sqlite3"), prints="5 passed")
+    run(*Page(GUIDE, service | {"INTEGER": "INTEGER UNIQUE"}).block("sqlite3"), prints="8 passed")
+
+
+@pytest.mark.full
+def test_input_and_output_have_schemas():
+    (WORK / "order.avsc").write_text(json.dumps({"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}))
+    flags = f"{EXACTLY_ONCE} --schema orders=order.avsc --identify /id --expect-count invoices=24 --repeats 0"
+    cases, _ = fault_test(flags, python("avro", "{registry}"), code=1)
+    assert re.search(rf"/id=\d+ {TWICE}", cases[0]["message"]), cases[0]
 
 
 def test_a_fault_that_never_fires_is_no_pass():
@@ -162,6 +181,9 @@ def slow(*values):
         ("never connected", 1, EXACTLY_ONCE, ["true"]),
         ("cannot notice lost work", 1, "--check true", ["true"]),
         ("wrote nothing to bills", 1, f"{JOB} --at-least-once bills", python("job")),
+        ("--expect-count says 2", 1, f"{JOB} --instances 1 --expect-count invoices=2", python("job")),
+        slow("--expect has no line", 1, f"{JOB} --instances 1 --expect invoices=orders.jsonl", python("job")),
+        slow("CreateTopics", 1, EXACTLY_ONCE, python("old_request")),
         slow("never connected", 1, f"{JOB} --timeout 1s", ["sleep", "600"]),
         slow("(?s)keeps crashing.*No module named", 1, EXACTLY_ONCE, ["python", "-m", "absent"]),
         slow("(?s)--setup must succeed.*no database", 1, f"{JOB} --setup 'echo no database; false'", ["true"]),
@@ -179,13 +201,6 @@ def test_an_error_replaces_the_report_of_an_earlier_test():
     (report / "junit.xml").write_text("<testsuite/>")
     run(*command(f"{JOB} --input orders=absent", ["true"]), code=2)
     assert "cannot read absent" in junit("error")[0].get("message")
-
-
-def is_alive(pid):
-    try:
-        return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])

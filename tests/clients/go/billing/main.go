@@ -17,6 +17,7 @@ func main() {
 		kgo.SeedBrokers(strings.Split(os.Getenv("KAURI_BOOTSTRAP"), ",")...),
 		kgo.ConsumerGroup("billing"),
 		kgo.ConsumeTopics("orders"),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.HeartbeatInterval(500 * time.Millisecond),
 		kgo.FetchMaxWait(500 * time.Millisecond),
 	}
