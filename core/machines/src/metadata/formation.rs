@@ -34,6 +34,9 @@ use crate::metadata::TopicConfigs;
 
 /// The retry interval of [`Message::Probe`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// For how many rounds of probes a response counts. Over slow paths, those of all nodes rarely arrive in one round. But
+/// a node that has long been silent may have lost the data directory that it has named.
+const RESPONSE_ROUNDS: u32 = 15;
 /// The interval of warnings while the cluster has not formed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -94,8 +97,8 @@ pub struct Formation {
 #[derive(Debug)]
 enum State {
     Empty {
-        /// On the node that forms the cluster: the data directories of the nodes that responded in this round.
-        responses: BTreeMap<NodeId, DirectoryId>,
+        /// On the node that forms the cluster: the nodes that have lately confirmed that they are empty.
+        responses: BTreeMap<NodeId, Response>,
         probe_at: Monotonic,
         /// The first round of requests has begun.
         has_probed: bool,
@@ -106,6 +109,12 @@ enum State {
     /// Waits for the record to be durable.
     Forming(FormationRecord),
     Formed(FormationRecord),
+}
+
+#[derive(Debug)]
+struct Response {
+    directory: DirectoryId,
+    rounds_left: u32,
 }
 
 const VERSION: u8 = 1;
@@ -227,6 +236,10 @@ impl Formation {
 
     /// Handles a peer's hello.
     pub fn hello(&mut self, from: NodeId, configuration: u64, empty: bool) {
+        // It may come from a new process, which has promised nothing.
+        if let State::Empty { responses, .. } = &mut self.state {
+            responses.remove(&from);
+        }
         match &self.state {
             State::Formed(record) if empty => {
                 let bytes = self.formed(record);
@@ -271,7 +284,7 @@ impl Formation {
             }
             (Message::Empty { configuration, directory, to }, State::Empty { responses, .. }) => {
                 if configuration == self.configuration && to == self.directory && self.nodes.contains_key(&from) {
-                    responses.insert(from, directory);
+                    responses.insert(from, Response { directory, rounds_left: RESPONSE_ROUNDS });
                     self.form_if_complete();
                 }
             }
@@ -304,8 +317,9 @@ impl Formation {
 
     fn form_if_complete(&mut self) {
         let State::Empty { responses, .. } = &self.state else { return };
-        let directory_of =
-            |node: NodeId| if node == self.own { Some(self.directory) } else { responses.get(&node).copied() };
+        let directory_of = |node: NodeId| {
+            if node == self.own { Some(self.directory) } else { responses.get(&node).map(|it| it.directory) }
+        };
         let members: Option<Vec<GroupMember>> = self
             .nodes
             .iter()
@@ -357,13 +371,16 @@ impl Formation {
         if let State::Empty { responses, probe_at, has_probed, warn_at, .. } = &mut self.state
             && *probe_at <= now.monotonic
         {
-            (*probe_at, *has_probed) = (now.monotonic + PROBE_INTERVAL, true);
+            *probe_at = now.monotonic + PROBE_INTERVAL;
+            *has_probed = true;
             if *warn_at <= now.monotonic {
                 *warn_at = now.monotonic + WARNING_INTERVAL;
                 self.steps.push(Step::StillWaiting);
             }
-            // The responses of an incomplete round may be stale.
-            responses.clear();
+            responses.retain(|_, response| {
+                response.rounds_left -= 1;
+                response.rounds_left > 0
+            });
             let probe = Message::Probe { configuration: self.configuration, directory: self.directory }.encode();
             let contacts = self.contacts.iter().filter(|node| !self.nodes.contains_key(node));
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {

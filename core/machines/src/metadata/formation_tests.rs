@@ -177,6 +177,27 @@ fn empty_nodes_form_one_cluster_and_the_others_learn() {
 }
 
 #[test]
+fn responses_of_different_rounds_form_a_cluster_unless_one_is_old() {
+    for (rounds_between, forms) in [(RESPONSE_ROUNDS - 1, true), (RESPONSE_ROUNDS, false)] {
+        let mut world = World::new(THREE);
+        for node in [2, 3] {
+            for _ in 0..rounds_between {
+                world.now.monotonic = world.now.monotonic + PROBE_INTERVAL;
+                world.poll(1);
+            }
+            while let Some((from, to, _)) = world.network.front() {
+                if [[1, node], [node, 1]].contains(&[from.0, to.0]) {
+                    world.deliver(0, false);
+                } else {
+                    world.network.pop_front();
+                }
+            }
+        }
+        assert_eq!(world.nodes[&NodeId(1)].pending.is_some(), forms);
+    }
+}
+
+#[test]
 fn one_node_alone_is_a_cluster() {
     let mut world = World::new(&[(7, true)]);
     world.settle();
