@@ -12,6 +12,8 @@ use super::{clock::Clock, event::Event};
 /// The most client events per turn. Turns must stay short: a heartbeat reply may wait for two of them, and peers
 /// consider this node down after half a second.
 const CLIENT_EVENTS_PER_TURN_MAX: usize = 256;
+/// A turn takes no further request once it has this many bytes of them, because large ones take long too.
+const CLIENT_BYTES_PER_TURN: usize = 2 << 20;
 /// The most non-client events per turn, so that a steady stream of events cannot postpone the core's poll.
 const EVENTS_PER_TURN_MAX: usize = 4096;
 
@@ -54,7 +56,17 @@ impl Inbox {
     /// The events of one turn.
     pub(crate) fn take_turn(&mut self) -> Vec<Event> {
         let first = self.first.len().min(EVENTS_PER_TURN_MAX);
-        let clients = self.clients.len().min(CLIENT_EVENTS_PER_TURN_MAX);
+        let mut clients = 0;
+        let mut bytes = 0;
+        for event in self.clients.iter().take(CLIENT_EVENTS_PER_TURN_MAX) {
+            clients += 1;
+            if let Event::Input(Input::ClientFrame { frame, .. }) = event {
+                bytes += frame.len();
+            }
+            if bytes >= CLIENT_BYTES_PER_TURN {
+                break;
+            }
+        }
         self.first.drain(..first).chain(self.clients.drain(..clients)).collect()
     }
 
@@ -103,6 +115,18 @@ mod tests {
     use kauri_core::ids::{ConnectionId, LinkId};
 
     use super::*;
+
+    #[test]
+    fn large_requests_are_spread_over_turns() {
+        let mut inbox = Inbox::new(mpsc::channel().1);
+        for mebibytes in [1, 1, 5, 1] {
+            let frame = vec![0; mebibytes << 20].into();
+            inbox.put(Event::Input(Input::ClientFrame { connection: ConnectionId(1), frame }));
+        }
+        for requests in [2, 1, 1, 0] {
+            assert_eq!(inbox.take_turn().len(), requests);
+        }
+    }
 
     #[test]
     fn peers_do_not_wait_behind_clients() {
