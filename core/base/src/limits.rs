@@ -169,7 +169,7 @@ pub const ELECTION_TICKS: usize = 50;
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
-/// A peer counts as down after this long without an echo of a ping.
+/// A peer counts as down after this long without a frame.
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
 /// After a lost connection, a peer counts as down unless both directions work again within this time.
 pub const PEER_RECONNECT_AFTER: Duration = Duration::from_millis(200);

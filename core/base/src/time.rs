@@ -64,7 +64,7 @@ pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic>
 pub struct Timeouts {
     /// Raft's election timeout, after which followers campaign regardless of the failure detector.
     pub election: Duration,
-    /// A peer counts as down after this long without an echo of a ping. At most `election`.
+    /// A peer counts as down after this long without a frame. At most `election`.
     pub peer_down: Duration,
 }
 

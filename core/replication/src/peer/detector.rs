@@ -4,6 +4,9 @@
 //! (the *ping*) and echoes the newest ping heard from the receiver. An echo proves both directions: our ping got there,
 //! and its echo came back. A pair is up only while such proofs are fresh.
 //!
+//! An echo waits for a turn of each node, so under load it is late long before either falls silent. A peer whose frames
+//! still arrive therefore gets more time for it.
+//!
 //! Invariants: a node acts on its own observation only (nothing one peer says about another enters here), and Raft's
 //! safety never depends on whether a peer counts as up. A wrong decision costs only an election.
 //!
@@ -21,6 +24,8 @@ use kauri_base::{
 const PEER_TIMEOUT_DECAY: Duration = Duration::from_secs(30);
 /// A longer gap between event loop turns means that this node was paused, and is not counted as peer silence.
 const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
+/// A peer whose frames still arrive may take this many timeouts for an echo. Only a one-way failure is noticed later.
+const LATE_ECHO_FACTOR: u32 = 4;
 
 #[cfg(test)]
 mod tests;
@@ -92,6 +97,8 @@ struct Pair {
     echoed: Option<Ping>,
     /// The last time both directions were known to work. Before the first echo, the time when tracking began.
     confirmed_at: Monotonic,
+    /// When its newest frame arrived. Unlike the time in `heard`, a pause of this node moves it.
+    silent_since: Monotonic,
     /// Set after a connection was lost, until an echo shows that the peer is still reachable.
     reconnect: Option<Reconnect>,
     /// How often false alarms have doubled the timeout. The count decays over time, measured from `stable_since`.
@@ -190,6 +197,7 @@ impl Detector {
         }
         if pair.heard.is_none_or(|(newest, _)| heard.ping > newest) {
             pair.heard = Some((heard.ping, now));
+            pair.silent_since = now;
         }
         if let Some(echo) = heard.echo.filter(|echo| echo.boot == self.boot)
             && pair.prove(now, &echo)
@@ -288,6 +296,7 @@ impl Pair {
             sent: None,
             echoed: None,
             confirmed_at: now,
+            silent_since: now,
             reconnect: None,
             doublings: 0,
             stable_since: now,
@@ -319,6 +328,7 @@ impl Pair {
         if self.reconnect.is_some_and(|reconnect| pinged >= reconnect.lost) {
             self.reconnect = None;
         }
+        // A late echo keeps a peer up, and brings none up: it may have waited in a cut, during which its sender died.
         if now.since(self.confirmed_at) >= self.limit() {
             return false;
         }
@@ -360,8 +370,11 @@ impl Pair {
     /// When the peer will be declared down unless an echo arrives. `None` if it is already down.
     fn deadline(&self) -> Option<Monotonic> {
         match self.state {
-            State::Starting | State::Up => {
-                earliest(Some(self.confirmed_at + self.limit()), self.reconnect.map(|reconnect| reconnect.deadline))
+            State::Starting => Some(self.confirmed_at + self.limit()),
+            State::Up => {
+                let silent = self.silent_since.max(self.confirmed_at) + self.limit();
+                let late = self.confirmed_at + self.late_limit();
+                earliest(Some(silent.min(late)), self.reconnect.map(|reconnect| reconnect.deadline))
             }
             State::Down { .. } => None,
         }
@@ -369,6 +382,10 @@ impl Pair {
 
     fn limit(&self) -> Duration {
         self.doubled(self.timeouts.peer_down)
+    }
+
+    fn late_limit(&self) -> Duration {
+        (self.timeouts.peer_down * LATE_ECHO_FACTOR).clamp(self.limit(), self.timeouts.election)
     }
 
     fn doubled(&self, limit: Duration) -> Duration {
@@ -387,6 +404,7 @@ impl Pair {
 
     fn extend_deadlines(&mut self, now: Monotonic, pause: Duration) {
         self.confirmed_at = (self.confirmed_at + pause).min(now);
+        self.silent_since = (self.silent_since + pause).min(now);
         if let Some(reconnect) = &mut self.reconnect {
             reconnect.deadline = reconnect.deadline + pause;
         }

@@ -172,10 +172,10 @@ fn a_pair_is_up_only_if_both_directions_are() {
     world.run_for(1000);
     world.cut.insert((A, B));
     let since = world.now;
-    world.run_for(1000);
+    world.run_for(2500);
     // B receives nothing. A receives the frames of B, but no new echo.
     let (a, b) = (world.down_after(A, B, since), world.down_after(B, A, since));
-    assert!(milliseconds(a) <= 700 && milliseconds(b) <= 600, "{a:?} {b:?}");
+    assert!(milliseconds(a) <= 2200 && milliseconds(b) <= 600, "{a:?} {b:?}");
     world.run_for(10_000);
     assert!(!world.is_up(A, B) && !world.is_up(B, A), "peers stay down while only one direction works");
     world.cut.clear();
@@ -219,6 +219,23 @@ fn a_paused_node_is_declared_down_and_declares_no_peer_down() {
     assert!(milliseconds(noticed) <= 600, "{noticed:?}");
     assert!(world.is_up(A, B));
     assert_eq!(world.changes(B), [], "a paused node marks no peer down");
+}
+
+#[test]
+fn late_echoes_are_no_alarm_and_do_not_hide_a_dead_peer() {
+    let mut world = World::new(&[A, B]);
+    world.run_for(1000);
+    // Frames wait behind more and more records.
+    for latency in [200, 400, 600] {
+        world.latency = Duration::from_millis(latency);
+        world.run_for(5000);
+    }
+    assert_eq!(world.changes(A).len(), 1);
+    assert_eq!(world.changes(B).len(), 1);
+    world.kill(B);
+    let last_frame = world.now + world.latency;
+    world.run_for(3000);
+    assert!(milliseconds(world.down_after(A, B, last_frame)) <= 500);
 }
 
 #[test]
@@ -450,10 +467,11 @@ fn a_long_hold_time_does_not_extend_liveness() {
     // The peer's frames were lost too. The first one that arrives shows that it got none of our later pings.
     detector.handle_frame(at(600), B, &heard(60, pings[21], Duration::from_millis(390)));
     let mut changes = Vec::new();
-    for turn in 60..100 {
+    for turn in 60..300 {
+        detector.handle_frame(at(turn * 10), B, &heard(turn, pings[21], Duration::from_millis(turn * 10 - 210)));
         changes.extend(detector.poll(at(turn * 10)).map(|liveness| (turn * 10, liveness)));
     }
-    assert_eq!(changes, [(810, LivenessChange::Down(B))], "B is down 500 ms plus one interval after its last ping");
+    assert_eq!(changes, [(2310, LivenessChange::Down(B))], "B is down 2 s plus one interval after its last ping");
 }
 
 #[test]
