@@ -88,6 +88,9 @@ public class Load {
         // The first collection after a run at full speed can pause this JVM for 100 to 200 ms.
         System.gc();
 
+        var compiler = ManagementFactory.getCompilationMXBean();
+        long compiled = compiler.getTotalCompilationTime();
+        double retries = retries(producers);
         long paused = pausedMillis(), began = System.nanoTime();
         var writers = producers.stream().map(producer -> THREADS.submit(() -> write(producer, began))).toList();
         for (var writer : writers) {
@@ -102,12 +105,21 @@ public class Load {
         for (var reader : readers) {
             ended = Math.max(ended, reader.get());
         }
+        compiled = compiler.getTotalCompilationTime() - compiled;
+        retries = retries(producers) - retries;
         producers.forEach(KafkaProducer::close);
         Arrays.sort(latencies);
         var percentiles = Arrays.stream(rate > 0 ? new double[] {0.5, 0.95, 0.99, 0.999, 1} : new double[0])
                 .map(share -> latencies[(int) (share * (latencies.length - 1))] / 1e6);
         return "{\"records\": " + records + ", \"bytes\": " + bytes + ", \"seconds\": " + (ended - began) / 1e9
+                + ", \"retries\": " + retries + ", \"compiling_ms\": " + compiled
                 + ", \"paused_ms\": " + paused + ", \"latency_ms\": " + Arrays.toString(percentiles.toArray()) + "}";
+    }
+
+    static double retries(List<KafkaProducer<byte[], byte[]>> producers) {
+        return producers.stream().flatMap(producer -> producer.metrics().values().stream())
+                .filter(it -> it.metricName().name().equals("record-retry-total") && it.metricName().group().equals("producer-metrics"))
+                .mapToDouble(it -> (Double) it.metricValue()).sum();
     }
 
     static long pausedMillis() {

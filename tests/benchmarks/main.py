@@ -1,6 +1,6 @@
 """Runs the same workloads on Kauri, Apache Kafka and NATS JetStream, and writes docs/reference/benchmarks.md.
 
-It takes about 40 minutes, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
+It takes over an hour, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
 
 Examples:
   tests/benchmarks/race
@@ -26,7 +26,8 @@ import page
 from clusters import BASELINE, KAFKA, KAFKA_FSYNC, KAURI, NATS, NATS_FSYNC, NODES, SIX_NODES, Failure, Kafka, Kauri, Nats, wait_until
 from workloads import Workloads
 
-RUN_SECONDS = 4
+# Long enough that each run has a checkpoint.
+RUN_SECONDS = 8
 WARM_ROUNDS_MIN = 8
 WARM_SECONDS_MAX = 600
 
@@ -36,7 +37,7 @@ def parse():
     parser.add_argument("--against", nargs="+", choices=["kafka", "nats", "none"], default=["kafka", "nats"])
     parser.add_argument("--baseline", nargs=2, metavar=("KAURI", "COMMIT"), help="another build of Kauri to compare with, and its commit")
     parser.add_argument("--only", type=re.compile, default="", metavar="REGEX", help="run only the workloads whose title matches")
-    parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
+    parser.add_argument("--runs", type=int, choices=range(1, 10), default=5, metavar="N", help="of each workload (5)")
     parser.add_argument("--quick", action="store_true", help="one short run of each: shows only that the race works")
     parser.add_argument("--output", type=pathlib.Path, default="docs/reference", metavar="DIR", help="for the page and its files (docs/reference)")
     parser.add_argument("--resume", action="store_true", help="keep the parts that an interrupted race has finished")
@@ -122,6 +123,7 @@ class Race:
         warming = [
             lambda cluster: work.java(cluster, scaled(6), groups=1),
             lambda cluster: self.many_producers(cluster, groups=3),
+            lambda cluster: self.many_producers(cluster, partitions=300),
             lambda cluster: work.java(cluster.with_topic_settings(["compression.type=lz4"]), scaled(3), "batch.size=262144"),
             lambda cluster: work.java(cluster, scaled(3), "compression.type=lz4"),
             lambda cluster: work.librdkafka(cluster, scaled(50), True),

@@ -26,6 +26,11 @@ ONE_BY_ONE = "One record at a time"
 BEHIND = "A consumer a minute behind"
 KILL = "kill -9 of a node"
 CLIENT_PAUSES = "garbage collection in the client"
+CLIENT_CPU = "client CPU"
+CLIENT_COMPILER = "compilation in the client"
+IDLE = "idle"
+# These explain a result, and no system wins or loses in them.
+EXPLANATIONS = [CLIENT_PAUSES, CLIENT_CPU, CLIENT_COMPILER, IDLE]
 SUMMARY = [MANY, MANY_PARTITIONS, MANY_READ, MANY_READ_PARTITIONS, JAVA, PARTITIONS, JAVA_READS, LARGE, LZ4, BROKER_LZ4, GZIP, ZSTD]
 SUMMARY += [LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT]
 # More of these is better, and less of all others.
@@ -78,7 +83,7 @@ def losses(results):
     for title, workload in results["workloads"].items():
         lost = {}
         for name, figure in workload["figures"].items():
-            if name == CLIENT_PAUSES:
+            if name in EXPLANATIONS:
                 continue
             values = medians(results, title, name)
             ours = values.pop(KAURI, None)

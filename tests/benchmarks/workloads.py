@@ -15,7 +15,8 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 from clusters import Failure, run, wait_until
-from page import CLIENT_PAUSES
+from harness import cpu_seconds
+from page import CLIENT_COMPILER, CLIENT_CPU, CLIENT_PAUSES, IDLE
 
 PERCENTILES = ["p50", "p95", "p99", "p99.9", "max"]
 # Records of 1 KiB per second at which the tail is examined.
@@ -58,6 +59,12 @@ def with_costs(cluster, produce):
     return figures
 
 
+def idle_seconds():
+    """For how long the cores together have had nothing to run, also while they waited for the disk."""
+    idle, waiting = pathlib.Path("/proc/stat").read_text().split()[4:6]
+    return (int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK")
+
+
 def from_memory_and_disk(cluster, consume):
     cluster.drop_page_cache()
     # The first read fills the page cache for the second.
@@ -87,9 +94,37 @@ class Workloads:
         self.commands.append(f"kauri bench {arguments}")
         return json.loads(self.client(cluster, "bench", *arguments.split(), "--topic", topic, "--json"))
 
+    def partitions(self, cluster, topic):
+        return json.loads(self.client(cluster, "topic", "describe", topic, "--json"))[0]["partitions"]
+
+    def client_seconds(self):
+        """The CPU time of the JVM, and of the clients that have exited."""
+        times = os.times()
+        return times.children_user + times.children_system + (cpu_seconds(self.jvm.pid) if self.jvm else 0)
+
+    def explained(self, cluster, topic, produce):
+        """As `with_costs`, with the figures that tell whether elections, the client or the disk have slowed a run."""
+        figures = {}
+
+        def leader_epochs():
+            return sum(partition["leader_epoch"] for partition in self.partitions(cluster, topic))
+
+        def observed():
+            client = self.client_seconds()
+            idle = idle_seconds()
+            began = time.monotonic()
+            written, megabytes = produce()
+            figures[CLIENT_CPU, "s/GB"] = (self.client_seconds() - client) / written * 1e9
+            figures[IDLE, "cores"] = (idle_seconds() - idle) / (time.monotonic() - began)
+            return written, megabytes
+
+        epochs = leader_epochs()
+        costs = with_costs(cluster, observed)
+        return costs | figures | {("elections", "leader epochs"): leader_epochs() - epochs}
+
     def is_in_sync(self, cluster, topic):
         try:
-            partitions = json.loads(self.client(cluster, "topic", "describe", topic, "--json"))[0]["partitions"]
+            partitions = self.partitions(cluster, topic)
         except Failure:
             # A broker of Kafka may not know a new topic yet.
             return False
@@ -115,18 +150,22 @@ class Workloads:
             return result["bytes"], result["megabytes_per_second"]
 
         with self.topic(cluster, partitions) as topic:
-            figures = with_costs(cluster, produce)
+            figures = self.explained(cluster, topic, produce)
             if (size, partitions) == (1024, 6):
                 figures |= from_memory_and_disk(cluster, lambda: self.bench(cluster, topic, "consume")["megabytes_per_second"])
             return figures
 
     def java(self, cluster, seconds, settings="", partitions=6, producers=1, groups=0, values="json"):
+        figures = {}
+
         def produce():
             result = self.load(cluster, topic, values, seconds, 0, producers, groups, settings)
+            figures["retries", "records"] = result["retries"]
+            figures[CLIENT_COMPILER, "ms"] = result["compiling_ms"]
             return result["bytes"], result["bytes"] / result["seconds"] / 1e6
 
         with self.topic(cluster, partitions) as topic:
-            return with_costs(cluster, produce)
+            return self.explained(cluster, topic, produce) | figures
 
     def small_records(self, cluster, seconds):
         figures = self.java(cluster, seconds, "batch.size=131072", values="small")
@@ -180,7 +219,7 @@ class Workloads:
         self.commands += [f"kcat -P -l json {WRITER}", *([f"kcat -C {READER}"] if reads else [])]
         with self.topic(cluster) as topic:
             kcat = ["kcat", "-b", cluster.bootstrap, "-t", topic]
-            return with_costs(cluster, produce)
+            return self.explained(cluster, topic, produce)
 
     def one_by_one(self, cluster, records, pause):
         self.commands.append(f"one_by_one.py {records} {pause}")
