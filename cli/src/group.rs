@@ -309,7 +309,7 @@ fn text_of(group: &GroupDescription, partitions: &Partitions<'_>) -> String {
     for ((topic, partition), progress) in partitions {
         let ids = if progress.members.is_empty() { "-".to_owned() } else { progress.members.join(",") };
         text.push_str(&format!(
-            "  {}/{partition}  {offset} {}  end {}  behind {}  {members} {}\n",
+            "  {}-{partition}  {offset} {}  end {}  behind {}  {members} {}\n",
             one_line(topic),
             number(progress.offset),
             number(progress.end),
@@ -452,7 +452,7 @@ impl ResetOffsets {
         }
         let line = |(place, offset): (&(Str, i32), &i64)| {
             let before = before.get(place).map_or_else(|| "nothing".to_owned(), ToString::to_string);
-            format!("{}/{}  {before} -> {offset}\n", place.0, place.1)
+            format!("{}-{}  {before} -> {offset}\n", place.0, place.1)
         };
         say(&after.iter().map(line).collect::<String>())
     }

@@ -75,7 +75,7 @@ impl Decoder {
                 let (topic, partition, offset, error) =
                     (&record.topic, record.partition, record.offset, one_line(&error.to_string()));
                 note(&format!(
-                    "warning: the {part} at {topic}/{partition}@{offset}, and any like it, is printed as with --raw: {error}"
+                    "warning: the {part} at {topic}-{partition}@{offset}, and any like it, is printed as with --raw: {error}"
                 ));
             }
         }

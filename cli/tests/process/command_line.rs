@@ -227,7 +227,7 @@ fn groups_of_every_type_are_configured_described_reset_and_deleted() {
     assert!(shell.fails("group configure workers --set share.delivery.count.limit=11", 1).contains("from 2 to 10"));
     assert!(shell.fails("group configure workers --reset share.lock", 1).contains("a group has no such"));
     let reset = "group reset-offsets workers --topic jobs --to earliest --yes";
-    assert_eq!(shell.prints(&format!("{reset} --share")), "jobs/0  nothing -> 0\n");
+    assert_eq!(shell.prints(&format!("{reset} --share")), "jobs-0  nothing -> 0\n");
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -244,9 +244,9 @@ fn groups_of_every_type_are_configured_described_reset_and_deleted() {
         let text = shell.prints("group describe readers workers");
         for part in [
             "readers  consumer  Stable  members 1  behind 2\n  assignor uniform  epoch ",
-            "  jobs/0  committed 1  end 3  behind 2  member ",
+            "  jobs-0  committed 1  end 3  behind 2  member ",
             "workers  share  Stable  members 1  behind 2\n",
-            "  jobs/0  start 0  end 3  behind 2  members ",
+            "  jobs-0  start 0  end 3  behind 2  members ",
         ] {
             assert!(text.contains(part), "{text}");
         }
@@ -260,7 +260,7 @@ fn groups_of_every_type_are_configured_described_reset_and_deleted() {
         queue.close().await.unwrap();
         readers.close().await.unwrap();
     });
-    assert_eq!(shell.prints(reset), "jobs/0  2 -> 0\n");
+    assert_eq!(shell.prints(reset), "jobs-0  2 -> 0\n");
     assert!(shell.prints("group describe workers").starts_with("workers  share  Empty  members 0  behind 3\n"));
     shell.prints("group delete readers workers");
     assert_eq!(shell.prints("group list"), "");
@@ -411,7 +411,7 @@ fn times_and_durations_are_read_and_written_for_people() {
     let since = |time: &str| shell.prints(&format!("consume orders --exit --since {time}"));
     assert_eq!(["2024-01-31T09:30:00Z", "2024-01-31+11:30", "1706695200000"].map(since), ["ten\nnow\n"; 3]);
     assert_eq!(["1h", "2+days+ago"].map(since), ["now\n"; 2]);
-    assert_eq!(shell.prints("group reset-offsets g --topic orders --to-time 1h --dry-run"), "orders/0  nothing -> 2\n");
+    assert_eq!(shell.prints("group reset-offsets g --topic orders --to-time 1h --dry-run"), "orders-0  nothing -> 2\n");
     assert!(shell.fails("consume orders --since soon", 2).contains("2026-01-31T09:00:00Z"));
     shell.prints("bench produce --duration 100ms --rate 100");
     cluster.stop();

@@ -282,15 +282,15 @@ fn groups_from_the_command_line() {
     let with = |more: &[&'static str]| [&reset[..], more].concat();
     let refused = output(&[&with(&["--bootstrap"])[..], &[bootstrap]].concat());
     assert_eq!(refused.status.code(), Some(3), "a change requires --yes");
-    assert_eq!(kauri("", &with(&["--dry-run"])), "orders/1  nothing -> 1\n");
+    assert_eq!(kauri("", &with(&["--dry-run"])), "orders-1  nothing -> 1\n");
     assert_eq!(kauri("", &["group", "list"]), "", "nothing was changed");
-    assert_eq!(kauri("", &with(&["--yes"])), "orders/1  nothing -> 1\n");
+    assert_eq!(kauri("", &with(&["--yes"])), "orders-1  nothing -> 1\n");
 
     assert_eq!(kauri("", &["group", "list"]), "billing  classic  Empty\n");
     let described = kauri("", &["group", "describe", "billing"]);
     assert_eq!(
         described,
-        "billing  classic  Empty  members 0  behind 2\n  orders/1  committed 1  end 3  behind 2  member -\n"
+        "billing  classic  Empty  members 0  behind 2\n  orders-1  committed 1  end 3  behind 2  member -\n"
     );
     let described: serde_json::Value =
         serde_json::from_str(&kauri("", &["group", "describe", "billing", "--json"])).unwrap();
