@@ -262,7 +262,7 @@ impl History {
 
     /// Tells reports the topic and index of a partition that a client has numbered itself.
     pub fn name(&mut self, partition: Partition, topic: &str, index: i32) {
-        self.names.push((partition, format!("{topic}/{index}")));
+        self.names.push((partition, format!("{topic}-{index}")));
     }
 
     pub(crate) fn take_names(&mut self) -> Vec<(Partition, String)> {

@@ -22,9 +22,9 @@ fn a_plan_of_six_lines_runs_and_is_traced_with_names() {
     let verdict = run("run my.plan", 0);
     assert!(verdict.starts_with("ok    my.plan: ") && verdict.lines().count() == 1, "{verdict}");
 
-    let trace = run("trace my.plan --group orders/0 --from 10s --to 12500ms --kind replica,client", 0);
-    assert!(trace.lines().all(|line| ("10.0".."12.6").contains(&line) && !line.contains("orders/1")), "{trace}");
-    assert!(trace.contains("of orders/0 leads") && trace.contains("s producer 0: "), "{trace}");
+    let trace = run("trace my.plan --group orders-0 --from 10s --to 12500ms --kind replica,client", 0);
+    assert!(trace.lines().all(|line| ("10.0".."12.6").contains(&line) && !line.contains("orders-1")), "{trace}");
+    assert!(trace.contains("of orders-0 leads") && trace.contains("s producer 0: "), "{trace}");
     assert!(run("experiment my.plan --plot p.png", 2).contains(".svg"));
 }
 

@@ -138,7 +138,7 @@ impl Observer {
             for record in topics.iter().flat_map(|topic| run.records(topic)) {
                 let (topic, partition, offset) = (&record.topic, record.partition, record.offset);
                 if offsets.get(&(topic.clone(), partition)).is_none_or(|next| *next <= offset) {
-                    return Err(format!("group {name} has not committed offset {offset} of {topic}/{partition}").into());
+                    return Err(format!("group {name} has not committed offset {offset} of {topic}-{partition}").into());
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kauri_sim::{
-    plan::{Checks, Plan, Swarm, UnknownKind},
+    plan::{Checks, GroupName, Plan, Swarm, UnknownKind},
     report::names::Names,
     time::{Instant, Span},
 };
@@ -92,8 +92,7 @@ pub(super) fn instant(text: &str) -> Result<Instant, &'static str> {
 
 /// Parses the name of a Raft group, as traces print it.
 pub(super) fn group(text: &str) -> Result<String, &'static str> {
-    let is_name = text == "metadata" || text.split_once('/').is_some_and(|(_, index)| index.parse::<u32>().is_ok());
-    if is_name { Ok(text.to_owned()) } else { Err("expected TOPIC/INDEX such as orders/0, or metadata") }
+    text.parse().map(|group: GroupName| group.to_string())
 }
 
 /// Refuses a group that the run has never had.

@@ -11,7 +11,7 @@ use super::{Failed, arguments, source::Source};
 
 /// Writes a run as a page for a browser, with lanes for nodes, clients, faults, leaders and messages
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  kauri-sim html small.plan --group orders/1 --from 10s --to 25s")]
+#[command(after_help = "Example:\n  kauri-sim html small.plan --group orders-1 --from 10s --to 25s")]
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
@@ -25,7 +25,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     to: Option<Instant>,
     /// The partition that is shown first
-    #[arg(long, value_name = "TOPIC/INDEX|metadata", value_parser = arguments::group)]
+    #[arg(long, value_name = "TOPIC-INDEX|metadata", value_parser = arguments::group)]
     group: Option<String>,
 }
 

@@ -36,7 +36,7 @@ Examples:
   kauri-sim plan --example > my.plan && kauri-sim run my.plan
   kauri-sim run 0..500 --junit report.xml
   kauri-sim shrink 4711 --out small.plan && kauri-sim html small.plan
-  kauri-sim why 3 --record topic-0/0/5
+  kauri-sim why 3 --record topic-0-0@5
   kauri-sim plan --example detector > detector.plan && kauri-sim experiment detector.plan --plot outage.svg
   kauri-sim real --seeds 0..6 --nodes 3
   kauri-sim new my-tests && cd my-tests && cargo test

@@ -11,7 +11,7 @@ use super::{Failed, arguments, print::say, source::Source};
 
 /// Prints one line for each event of a run
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  kauri-sim trace 7 --kind fault,replica --group topic-0/0 --from 10s --to 12.5s")]
+#[command(after_help = "Example:\n  kauri-sim trace 7 --kind fault,replica --group topic-0-0 --from 10s --to 12.5s")]
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
@@ -23,7 +23,7 @@ pub(super) struct Options {
     #[arg(long)]
     node: Option<usize>,
     /// Leave out the events of other partitions
-    #[arg(long, value_name = "TOPIC/INDEX|metadata", value_parser = arguments::group)]
+    #[arg(long, value_name = "TOPIC-INDEX|metadata", value_parser = arguments::group)]
     group: Option<String>,
     /// Begin at this time
     #[arg(long, value_name = "TIME", value_parser = arguments::instant)]

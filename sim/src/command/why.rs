@@ -7,12 +7,12 @@ use super::{Failed, print::say, source::Source};
 
 /// Shows who sent a record, which disks hold it since when, who committed it and who read it
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  kauri-sim why 3 --record topic-0/0/5")]
+#[command(after_help = "Example:\n  kauri-sim why 3 --record topic-0-0@5")]
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
     /// The record, or its value as in traces (p0-17)
-    #[arg(long, value_name = "TOPIC/PARTITION/OFFSET")]
+    #[arg(long, value_name = "TOPIC-INDEX@OFFSET")]
     record: String,
 }
 
@@ -21,11 +21,12 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
     let refused = || {
         let topics = Vec::from_iter(plan.workload.topics.iter().map(|topic| topic.name.as_str())).join(", ");
         Failed::Usage(format!(
-            "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET or a value such as p1-40; the topics are {topics}"
+            "\"{record}\" names no record: use TOPIC-INDEX@OFFSET or a value such as p1-40; the topics are {topics}"
         ))
     };
     let position = || {
-        let [topic, index, offset] = Vec::from_iter(record.split('/'))[..] else { return None };
+        let (partition, offset) = record.split_once('@')?;
+        let (topic, index) = partition.rsplit_once('-')?;
         Some((workload::partition(&plan, topic, index.parse().ok()?)?, Offset(offset.parse().ok()?)))
     };
     let value = || {

@@ -1,9 +1,9 @@
-//! Faults that name nodes by their roles, as in `crash nodes=leader:orders/0`.
+//! Faults that name nodes by their roles, as in `crash nodes=leader:orders-0`.
 //!
 //! Such a fault is an ordinary one in which placeholders stand for nodes, so every kind of fault has roles without code
 //! of its own. Invariant: a placeholder is never printed or injected.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
 
 use kauri_core::coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOPIC};
 
@@ -15,9 +15,9 @@ use crate::{time::Span, world::node::COORDINATOR_PARTITIONS};
 
 /// The keys whose values are nodes, or lists of nodes or paths.
 const KEYS: [&str; 7] = ["node", "nodes", "ways", "a", "b", "from", "to"];
-const ROLES: [&str; 6] = ["leader:TOPIC/INDEX", "follower:TOPIC/INDEX", "controller", "any", "other", "others"];
+const ROLES: [&str; 6] = ["leader:TOPIC-INDEX", "follower:TOPIC-INDEX", "controller", "any", "other", "others"];
 
-/// A Raft group, written `metadata` or `TOPIC/INDEX`.
+/// A Raft group, written `metadata` or `TOPIC-INDEX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupName {
     Metadata,
@@ -59,14 +59,23 @@ impl fmt::Display for GroupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Metadata => f.write_str("metadata"),
-            Self::Partition { topic, index } => write!(f, "{topic}/{index}"),
+            Self::Partition { topic, index } => write!(f, "{topic}-{index}"),
         }
+    }
+}
+
+impl FromStr for GroupName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::parse(text).ok_or("expected TOPIC-INDEX such as orders-0, or metadata")
     }
 }
 
 impl Value for GroupName {
     fn parse(text: &str) -> Option<Self> {
-        match text.split_once('/') {
+        // Version 0.1.0 wrote `TOPIC/INDEX`. A topic's name may have hyphens, but no slash.
+        match text.split_once('/').or_else(|| text.rsplit_once('-')) {
             Some((topic, index)) => Some(Self::Partition { topic: topic.to_owned(), index: index.parse().ok()? }),
             None => (text == "metadata").then_some(Self::Metadata),
         }
@@ -77,7 +86,7 @@ impl Value for GroupName {
     }
 
     fn words() -> Vec<&'static str> {
-        vec!["metadata", "TOPIC/INDEX"]
+        vec!["metadata", "TOPIC-INDEX"]
     }
 }
 

@@ -1,4 +1,4 @@
-//! The names that reports use for Raft groups, partitions and clients, such as `orders/1` and `producer 0`.
+//! The names that reports use for Raft groups, partitions and clients, such as `orders-1` and `producer 0`.
 //!
 //! Checks, events and the core's own panics know only numbers, so their texts are rewritten. Invariant: a name is kept
 //! after its topic is deleted, and a number without a name stays as it is.
@@ -31,7 +31,7 @@ impl Names {
     /// The names that are known before the run.
     pub fn of(plan: &Plan) -> Self {
         let topics = plan.workload.topics.iter();
-        let partitions = topics.flat_map(|it| (0..it.partitions).map(|index| format!("{}/{index}", it.name)));
+        let partitions = topics.flat_map(|it| (0..it.partitions).map(|index| format!("{}-{index}", it.name)));
         Self {
             groups: [(GroupId::METADATA, GroupName::Metadata.to_string())].into(),
             partitions: (0..).map(Partition).zip(partitions).collect(),
@@ -46,7 +46,7 @@ impl Names {
         }
         for topic in image.topics() {
             for (index, partition) in topic.partitions.iter().enumerate() {
-                self.groups.entry(partition.group).or_insert_with(|| format!("{}/{index}", topic.name));
+                self.groups.entry(partition.group).or_insert_with(|| format!("{}-{index}", topic.name));
             }
         }
     }
@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn only_known_numbers_are_replaced() {
         let mut names = Names::of(&"node count=3\ntopic name=a\ntopic name=b\nproducer\nconsumer".parse().unwrap());
-        names.groups.insert(GroupId(1), "a/0".to_owned());
+        names.groups.insert(GroupId(1), "a-0".to_owned());
         let text = names.apply(&format!("group 1, group 14, group 1x, partition 1 of c and {}", Partition(4)));
-        assert_eq!(text, "a/0, group 14, group 1x, partition 1 of c and b/1");
-        assert_eq!((names.first_in("entry 9 of a/0, and"), names.first_in("a/01")), (Some("a/0"), None));
+        assert_eq!(text, "a-0, group 14, group 1x, partition 1 of c and b-1");
+        assert_eq!((names.first_in("entry 9 of a-0, and"), names.first_in("a-01")), (Some("a-0"), None));
         assert_eq!(names.clients(), ["admin", "producer 0", "consumer 0"]);
     }
 }

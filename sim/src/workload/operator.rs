@@ -181,7 +181,7 @@ impl Operator {
             _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, RequestKind::Unpin),
         };
         let Some((name, partition_index)) = self.choose(of) else { return };
-        history.note(|| format!("operator: asks node {node} for {operation}, which is {name}/{partition_index}"));
+        history.note(|| format!("operator: asks node {node} for {operation}, which is {name}-{partition_index}"));
         let topic = ReassignableTopic { name, partitions: vec![ReassignablePartition { partition_index, replicas }] };
         let request = AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() };
         let version = version(&mut self.kafka.rng, AlterPartitionReassignmentsRequest::API);

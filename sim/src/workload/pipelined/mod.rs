@@ -439,7 +439,7 @@ impl PipelinedProducer {
             // The refusal is a bug only if Metadata still names the same leader.
             if self.topics.leader(partition) == Some(leader) {
                 let (topic, index) = self.topics.name(partition);
-                history.refuse(format!("{}: {topic}/{index} had a leader, and it refused a batch: {error}", self.name));
+                history.refuse(format!("{}: {topic}-{index} had a leader, and it refused a batch: {error}", self.name));
             }
         }
         if !self.refused.is_empty() {
@@ -723,7 +723,7 @@ impl PipelinedProducer {
             let (topic, index) = self.topics.name(partition);
             let (bound, error) = (DELIVERY_TIME_MAX, self.last_error);
             self.blocked =
-                Some(format!("{topic}/{index} ({partition}) took nothing for {bound}; the last error was {error:?}"));
+                Some(format!("{topic}-{index} ({partition}) took nothing for {bound}; the last error was {error:?}"));
         }
     }
 }
@@ -747,7 +747,7 @@ fn request(
     let identity = Identity { id: identity.id, epoch: identity.epoch + batch.epoch, base_sequence: batch.sequence };
     let records = Some(builder.build(identity).expect("a small batch can be built"));
     let request = requests::produce(topic.clone(), *index, records);
-    (format!("{topic}/{index}"), ProduceRequest { timeout_ms: 10_000, ..request })
+    (format!("{topic}-{index}"), ProduceRequest { timeout_ms: 10_000, ..request })
 }
 
 impl Client for PipelinedProducer {
@@ -825,7 +825,7 @@ impl Client for PipelinedProducer {
         }
         let oldest = self.library.oldest().map(|(partition, created)| {
             let ((topic, index), leader) = (self.topics.name(partition), self.topics.leader(partition));
-            format!("{topic}/{index} ({partition}) with a batch since {created}, whose leader is {leader:?}")
+            format!("{topic}-{index} ({partition}) with a batch since {created}, whose leader is {leader:?}")
         });
         let (changes, error) = (self.changes.waits_for(), self.last_error);
         format!("{name} is {phase:?} and waits for {oldest:?}; the last error was {error:?}; of its topics, {changes}")

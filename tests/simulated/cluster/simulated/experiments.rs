@@ -44,7 +44,7 @@ fn an_unknown_word_is_refused_with_its_line_and_the_known_words() {
         ("at 9s pause node=0 fro=1s", "fro", "node, for"),
         ("at 9s wipe node=0 dwon=1s", "dwon", "node, down"),
         ("at 9s crash nodes=0 kind=hard down=1s", "kind=hard", "process, power"),
-        ("at 9s pause node=boss for=1s", "boss", "leader:TOPIC/INDEX"),
+        ("at 9s pause node=boss for=1s", "boss", "leader:TOPIC-INDEX"),
         ("at 9s message type=vote action=drop within=1s", "type=vote", "MsgRequestVote"),
         ("during 1s..9s 3/day reset a=0 b=1", "3/day", "N/min"),
         ("at $when reset a=0 b=1", "when", "none"),
@@ -54,8 +54,8 @@ fn an_unknown_word_is_refused_with_its_line_and_the_known_words() {
         let start = format!("line {}: \"{unknown}\" is unknown here; known: ", text.lines().count());
         assert!(error.starts_with(&start) && error[start.len()..].contains(known), "{error}");
     }
-    let error = text("", "at 9s pause node=leader:orders/3 for=1s").parse::<Plan>().unwrap_err().to_string();
-    assert!(error.contains("names orders/3, which is no partition"), "{error}");
+    let error = text("", "at 9s pause node=leader:orders-3 for=1s").parse::<Plan>().unwrap_err().to_string();
+    assert!(error.contains("names orders-3, which is no partition"), "{error}");
     let error = Template::new(&text("", "parameter idle 1 2")).unwrap_err().to_string();
     assert!(error.ends_with("no line uses this parameter"), "{error}");
 }
@@ -76,8 +76,8 @@ fn a_grid_has_every_combination_and_a_higher_rate_adds_to_the_faults_of_a_lower_
 
 #[test]
 fn a_role_is_resolved_when_its_fault_begins() {
-    let faults = "at 0s pause node=leader:orders/1 for=1s\nat 5s crash nodes=leader:orders/0 kind=process down=1s\n\
-                  at 10s cut ways=others>leader:orders/0 for=1s";
+    let faults = "at 0s pause node=leader:orders-1 for=1s\nat 5s crash nodes=leader:orders-0 kind=process down=1s\n\
+                  at 10s cut ways=others>leader:orders-0 for=1s";
     let plan = plan("", faults);
     let (outcome, events) = cluster::record(&plan, &[Kind::Fault, Kind::Replica]);
     assert_eq!(outcome.failure, None);
@@ -91,7 +91,7 @@ fn a_role_is_resolved_when_its_fault_begins() {
             _ => {}
         }
     }
-    assert_eq!(notes, ["skipped: no node is leader:orders/1"]);
+    assert_eq!(notes, ["skipped: no node is leader:orders-1"]);
     assert!(hit.len() == 3 && hit.iter().all(|(leader, sites)| sites.last() == Some(leader)), "{hit:?}");
     assert!(hit[0].0 != hit[1].0 && hit[1] != hit[2], "{hit:?}");
     assert_eq!(plan.with_one_partition(0).expect("the plan has three partitions").faults, plan.faults[1..]);
@@ -100,7 +100,7 @@ fn a_role_is_resolved_when_its_fault_begins() {
 #[test]
 fn a_message_fault_acts_on_one_message() {
     let arrivals = |action: &str| {
-        let fault = format!("at 10s message type=MsgAppend group=orders/0 count=3 action={action} within=5s");
+        let fault = format!("at 10s message type=MsgAppend group=orders-0 count=3 action={action} within=5s");
         let (outcome, events) =
             cluster::record(&Plan { heal: Span::ZERO, ..plan("", &fault) }, &[Kind::Fault, Kind::Message]);
         assert_eq!(outcome.fault_effects.of(FaultEffect::Message), 1);
@@ -123,8 +123,8 @@ fn a_message_fault_acts_on_one_message() {
 
 #[test]
 fn a_message_can_crash_its_sender_or_its_receiver() {
-    let faults = "at 5s message type=MsgAppend group=orders/0 action=crash-sender for=1s within=1s\n\
-                  at 12s message type=MsgAppend group=orders/0 action=crash-receiver for=1s within=1s";
+    let faults = "at 5s message type=MsgAppend group=orders-0 action=crash-sender for=1s within=1s\n\
+                  at 12s message type=MsgAppend group=orders-0 action=crash-receiver for=1s within=1s";
     assert_between(&measure("", faults), "bites_power_loss", 2.0, 2.0);
 }
 
@@ -141,7 +141,7 @@ fn a_cluster_without_faults_has_no_outage_and_measuring_changes_nothing() {
 #[test]
 fn the_detectors_timeout_decides_how_long_a_silent_leader_is_missed() {
     for (timeout, milliseconds) in [("300ms", 300.0), ("2s", 2_000.0)] {
-        let fault = "at 10s crash nodes=leader:orders/0 kind=power down=8s";
+        let fault = "at 10s crash nodes=leader:orders-0 kind=power down=8s";
         let measured = measure(&format!("peer_down_after={timeout}"), fault);
         assert_between(&measured, "longest_leaderless_ms", milliseconds - 200.0, milliseconds + 300.0);
         assert_between(&measured, "longest_outage_ms", milliseconds - 200.0, 10_000.0);

@@ -16,6 +16,6 @@ fn the_page_of_a_failure_has_names_and_lanes_for_clients() {
     for list in ["states", "faults", "leaders", "commits", "messages", "actions"] {
         assert!(page.contains(&format!("\"{list}\":[{{")), "{list}");
     }
-    assert!(page.contains("\"producer 0\"") && page.contains("of orders/1 "));
+    assert!(page.contains("\"producer 0\"") && page.contains("of orders-1 "));
     assert!(!page.contains("group 1") && !page.contains("partition #"));
 }
