@@ -15,7 +15,7 @@ use crate::{
     plan::{Checks, Plan, TimedFault},
     report::{names::Names, trace::Trace},
     time::{Instant, Span},
-    world::{World, core::Core, elastic},
+    world::{World, core::Core, elastic, node::node_id},
 };
 
 /// How often the healing phase checks whether all clients are done.
@@ -119,7 +119,7 @@ fn not_checked<C: Core>(world: &World<C>, healed: bool) -> Vec<String> {
         return skipped;
     }
     for node in (0..world.plan.nodes.len()).filter(|node| world.nodes_with_intact_wal().all(|it| it != *node)) {
-        skipped.push(format!("the segments of node {node}, which had damage in other files"));
+        skipped.push(format!("the segments of node {}, which had damage in other files", node_id(node)));
     }
     if world.plan.heal == Span::ZERO {
         skipped.push("leaders, readiness and leftovers, because the plan has no healing phase".to_owned());
@@ -152,7 +152,8 @@ fn finish_without_minority<C: Core>(plan: &Plan, world: &mut World<C>) -> Result
     }
     check::history(world.history(), false)?;
     check::progress_after_heal::check(&world.clients_wait_for()).map_err(|failure| {
-        let explanation = format!("while the nodes {:?} stay down, {}", plan.staying_down(), failure.explanation);
+        let down = Vec::from_iter(plan.staying_down().into_iter().map(|node| node_id(node).0));
+        let explanation = format!("while the nodes {down:?} stay down, {}", failure.explanation);
         Failure { explanation, ..failure }
     })?;
     world.end_staying_down();

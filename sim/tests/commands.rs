@@ -13,18 +13,18 @@ fn kauri_sim(directory: &Path, line: &str, code: i32) -> String {
 }
 
 #[test]
-fn a_plan_of_six_lines_runs_and_is_traced_with_names() {
+fn a_plan_of_seven_lines_runs_and_is_traced_with_names() {
     let directory = tempfile::tempdir().unwrap();
     let run = |line, code| kauri_sim(directory.path(), line, code);
     let plan = run("plan --example", 0);
-    assert_eq!(plan.lines().count(), 6);
+    assert_eq!(plan.lines().count(), 7);
     fs::write(directory.path().join("my.plan"), plan).unwrap();
     let verdict = run("run my.plan", 0);
     assert!(verdict.starts_with("ok    my.plan: ") && verdict.lines().count() == 1, "{verdict}");
 
     let trace = run("trace my.plan --group orders-0 --from 10s --to 12500ms --kind replica,client", 0);
     assert!(trace.lines().all(|line| ("10.0".."12.6").contains(&line) && !line.contains("orders-1")), "{trace}");
-    assert!(trace.contains("of orders-0 leads") && trace.contains("s producer 0: "), "{trace}");
+    assert!(trace.contains(": leads orders-0 in term") && trace.contains("s producer 0: "), "{trace}");
     assert!(run("experiment my.plan --plot p.png", 2).contains(".svg"));
 }
 
@@ -34,7 +34,7 @@ fn a_failure_comes_first_with_its_rule_and_a_command_that_shrinks_it() {
     let run = |line, code| kauri_sim(directory.path(), line, code);
     fs::write(directory.path().join("my.plan"), run("plan --example disks-that-forget", 0)).unwrap();
     let verdict = run("run my.plan --checks client", 1);
-    assert!(verdict.starts_with("FAIL  my.plan: ") && verdict.contains(" orders/"), "{verdict}");
+    assert!(verdict.starts_with("FAIL  my.plan: ") && verdict.contains(" orders-"), "{verdict}");
     assert!(verdict.contains("The rule: ") && !verdict.contains("fault effects"), "{verdict}");
     assert!(verdict.contains("kauri-sim shrink my.plan --checks client --out small.plan"), "{verdict}");
 }

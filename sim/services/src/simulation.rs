@@ -128,11 +128,17 @@ impl Simulation {
         Self { duration: Span(duration.as_nanos() as u64), ..self }
     }
 
-    /// Node 0, 1 or 2 reads no requests of services during this time since the start. It keeps leading its partitions,
+    /// Node 1, 2 or 3 reads no requests of services during this time since the start. It keeps leading its partitions,
     /// so clients can only retry. A second call replaces the first.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such node.
+    #[track_caller]
     pub fn hang_broker(self, node: usize, during: Range<Duration>) -> Self {
+        assert!((1..=3).contains(&node), "there is no node {node}; the nodes are 1 to 3");
         let instant = |time: Duration| Instant(time.as_nanos() as u64);
-        Self { hang: Some(Hang::new(node, instant(during.start)..instant(during.end))), ..self }
+        Self { hang: Some(Hang::new(node - 1, instant(during.start)..instant(during.end))), ..self }
     }
 
     /// Leaves out the faults of the seed, as for a check of latency. The seed still decides all timing.

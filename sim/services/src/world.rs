@@ -81,12 +81,12 @@ fn run_in_simulator(simulation: Simulation, case: &Case, check: impl FnOnce(&Run
 
 /// The machines of the instances, and then that of the observer.
 fn machines(simulation: Simulation, case: &Case, drawn: &Drawn, progress: &Rc<Progress>) -> Vec<Machine> {
-    println!("nodes 0, 1 and 2 have the ids 1, 2 and 3 in messages of the SDK");
+    println!("nodes 1, 2 and 3 have the host names node-0, node-1 and node-2 in messages of the SDK");
     let machine =
         |name, program, faults| Machine::new(case.seed, drawn.nodes, name, program, Rc::clone(progress), faults);
     let mut machines = Vec::new();
     for (instance, (name, program)) in simulation.instances.into_iter().enumerate() {
-        println!("{name} is site {} in network faults", drawn.nodes + instance);
+        println!("{name} is site {} in network faults", drawn.nodes + instance + 1);
         progress.set_awaited(name, true);
         let own =
             case.faults.iter().map(|position| &drawn.faults[*position]).filter_map(|listed| match listed.target {

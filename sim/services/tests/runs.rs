@@ -131,7 +131,7 @@ fn a_panic_in_a_task_is_reported_with_a_trace_a_page_and_a_replay() {
     let simulation = simulation_of(main).duration(20 * SECOND);
     let failure = assert_fails(simulation, &["a service panicked at", "runs.rs", "shop-0: sold out", "faults: 0"]);
     let trace = fs::read_to_string(&failure.trace).unwrap();
-    let events = ["shop-0: INFO opening apples=3", "node 0: serving", "closing"];
+    let events = ["shop-0: INFO opening apples=3", "node 3: serving", "closing"];
     assert!(events.map(|event| trace.find(event).expect(&trace)).is_sorted(), "{trace}");
     let page = fs::read_to_string(failure.page.unwrap()).unwrap();
     assert!(page.contains(events[0]) && page.contains(events[1]) && page.contains("sold out"));

@@ -12,7 +12,10 @@ use kauri_core::{
 };
 use kauri_protocol::records::Batches;
 
-use crate::{failure::Failure, world::disk::Disk};
+use crate::{
+    failure::Failure,
+    world::{disk::Disk, node::node_id},
+};
 
 /// Checks the files on `disks`, given as pairs of node index and disk.
 pub fn check<'a>(
@@ -39,7 +42,10 @@ pub fn check<'a>(
             let Some((compaction, bytes)) = check.compaction() else { continue };
             if let Some(finding) = check.finish().first() {
                 let (path, at, what) = (finding.file.path(), finding.offset, &finding.what);
-                return Err(Failure::new("compacted_files", format!("node {node}: {path} at byte {at}: {what}")));
+                return Err(Failure::new(
+                    "compacted_files",
+                    format!("node {}: {path} at byte {at}: {what}", node_id(node)),
+                ));
             }
             let batches = content.slice(..usize::try_from(bytes).expect("simulated files fit into memory"));
             let start = log_start(group);
@@ -52,7 +58,9 @@ pub fn check<'a>(
                 let explanation = format!(
                     "of group {group}, compacted to {compaction:?}, {} bytes are left on node {other} and {} on node {node}, and they differ",
                     same.len(),
-                    batches.len()
+                    batches.len(),
+                    other = node_id(*other),
+                    node = node_id(node)
                 );
                 return Err(Failure::new("compacted_files", explanation));
             }

@@ -21,7 +21,7 @@ use crate::{
         World,
         core::{Core, Depth, NodeView},
         disk::Disk,
-        node::Node,
+        node::{Node, node_id},
     },
 };
 
@@ -43,7 +43,11 @@ pub(crate) fn truncates_only_excess(node: usize, disk: &Disk, operations: &[Disk
         if let DiskAction::Truncate { file: file @ FileName::Segment { .. }, length } = operation.action
             && !disk.list(file.directory()).iter().any(|(name, bytes)| *name == file && *bytes > length)
         {
-            let explanation = format!("node {node} truncates {} to {length} bytes, and it is no longer", file.path());
+            let explanation = format!(
+                "node {node} truncates {} to {length} bytes, and it is no longer",
+                file.path(),
+                node = node_id(node)
+            );
             return Err(Failure::new("truncates_only_excess", explanation));
         }
     }

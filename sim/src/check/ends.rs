@@ -9,6 +9,7 @@ use kauri_core::ids::Offset;
 use crate::{
     history::{History, Outcome, Partition, Source},
     time::Instant,
+    world::node::node_id,
 };
 
 /// An observed end offset, which no later operation may contradict.
@@ -36,7 +37,7 @@ impl Ends {
                 ends.entry(read.partition).or_default().push(End { known: read.at, end: offset.plus(1), reason });
             }
             if let (Source::Replica(node), Some(end)) = (read.source, read.high_watermark) {
-                let reason = format!("node {node} told the high watermark {end}");
+                let reason = format!("node {} told the high watermark {end}", node_id(node));
                 ends.entry(read.partition).or_default().push(End { known: read.at, end, reason });
             }
         }

@@ -11,7 +11,10 @@ use kauri_core::{
 };
 
 use super::kept_segments::{IsGone, kept_segments};
-use crate::{failure::Failure, world::disk::Disk};
+use crate::{
+    failure::Failure,
+    world::{disk::Disk, node::node_id},
+};
 
 /// The base offset and length fields of a Kafka record batch.
 const HEADER_BYTES: usize = 12;
@@ -35,8 +38,10 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
             let side = disk.content(FileName::Segment { group, base, kind: SegmentFile::Checksums });
             let (first, kept_from) = first_batch(group, base, &side.unwrap_or_default());
             if kept_from > 0 && !is_gone(node, group, Some(first)) {
-                let explanation =
-                    format!("node {node} discarded records before {first} of group {group} that are not deleted");
+                let explanation = format!(
+                    "node {} discarded records before {first} of group {group} that are not deleted",
+                    node_id(node)
+                );
                 return Err(Failure::new("equal_segment_bytes", explanation));
             }
             let copy = Copy::new(node, &content, first, kept_from);
@@ -47,7 +52,10 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
             if let Some(at) = before.differs_from(&copy) {
                 let explanation = format!(
                     "byte {at} of the segment {base} of group {group} is {:02x} on node {} and {:02x} on node {node}",
-                    before.batches[at], before.node, copy.batches[at]
+                    before.batches[at],
+                    node_id(before.node),
+                    copy.batches[at],
+                    node = node_id(node)
                 );
                 return Err(Failure::new("equal_segment_bytes", explanation));
             }
@@ -120,7 +128,7 @@ mod tests {
         let other = disk(&[batch(10, b"one"), batch(12, b"thREe")]);
         let failure = check([(0, &one), (2, &other)].into_iter(), &|_, _, _| false).unwrap_err();
         assert_eq!(check([(0, &one), (2, &other)].into_iter(), &|node, _, next| node == 0 && next.is_none()), Ok(()));
-        assert_eq!(failure.explanation, "byte 29 of the segment 10 of group 4 is 72 on node 0 and 52 on node 2");
+        assert_eq!(failure.explanation, "byte 29 of the segment 10 of group 4 is 72 on node 1 and 52 on node 3");
     }
 
     #[test]

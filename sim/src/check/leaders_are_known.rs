@@ -35,7 +35,10 @@ impl<C: Core> World<C> {
                 let group = partition.group;
                 let replicas = partition.replicas.iter().map(|it| it.node).filter(|_| partition.moving.is_none());
                 if let Some(why) = mistake(leaders.leader(group), real.get(&group).copied(), replicas) {
-                    return Err(Failure::new("leaders_are_known", format!("for group {group}, node {node} {why}")));
+                    return Err(Failure::new(
+                        "leaders_are_known",
+                        format!("for group {group}, node {} {why}", node_id(*node)),
+                    ));
                 }
             }
         }
@@ -52,10 +55,10 @@ fn mistake(
         (_, None) => Some("has no leader to name".to_owned()),
         (None, Some(_)) => Some("names no leader".to_owned()),
         (Some(named), Some((id, term))) if (named.node, named.term) != (id, term) => {
-            Some(format!("names id {} in term {}, but id {id} leads in term {term}", named.node, named.term))
+            Some(format!("names node {} in term {}, but node {id} leads in term {term}", named.node, named.term))
         }
         (Some(named), Some(_)) => {
-            replicas.find(|id| !named.in_sync.contains(id)).map(|id| format!("says that id {id} is out of sync"))
+            replicas.find(|id| !named.in_sync.contains(id)).map(|id| format!("says that node {id} is out of sync"))
         }
     }
 }
@@ -64,7 +67,8 @@ fn mistake(
 pub(crate) fn announces_only_led(node: usize, view: &NodeView, leaders: &Leaders) -> Result<(), Failure> {
     let is_announced = |group| leaders.leader(group).is_some_and(|it| it.node == node_id(node));
     let Some(replica) = view.groups.iter().find(|it| !it.is_leader && is_announced(it.group)) else { return Ok(()) };
-    let explanation = format!("node {node} announces that it leads group {}, but it does not", replica.group);
+    let explanation =
+        format!("node {node} announces that it leads group {}, but it does not", replica.group, node = node_id(node));
     Err(Failure::new("announces_only_led", explanation))
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::GroupId;
 
-use crate::{failure::Failure, history::Partition};
+use crate::{failure::Failure, history::Partition, world::node::node_id};
 
 /// The evidence about stopped groups, nodes and clients at the end of a run.
 #[derive(Clone, Debug, Default)]
@@ -34,9 +34,10 @@ pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
     }
     match stopped.disk_exit.first() {
         None => Ok(()),
-        Some((node, exit)) => {
-            Err(Failure::new("stopped_within_budget", format!("node {node} does not serve any more: {exit}")))
-        }
+        Some((node, exit)) => Err(Failure::new(
+            "stopped_within_budget",
+            format!("node {} does not serve any more: {exit}", node_id(*node)),
+        )),
     }
 }
 
@@ -119,6 +120,6 @@ mod tests {
     fn within_the_budget_every_node_works_again() {
         assert_eq!(within_budget(&Stopped::default()), Ok(()));
         let failure = within_budget(&example()).unwrap_err();
-        assert_eq!(failure.explanation, "node 1 does not serve any more: damaged");
+        assert_eq!(failure.explanation, "node 2 does not serve any more: damaged");
     }
 }

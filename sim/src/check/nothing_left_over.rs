@@ -15,7 +15,11 @@ use crate::{
     check::inside::tier_keeps_records::{is_left_over, lacks_description, partitions},
     failure::Failure,
     time::{Instant, Span},
-    world::{World, core::Core, node::Node},
+    world::{
+        World,
+        core::Core,
+        node::{Node, node_id},
+    },
 };
 
 /// A run that ends sooner after the first inspection proves nothing.
@@ -59,7 +63,7 @@ impl Leftovers {
     pub fn check<C: Core>(&mut self, world: &World<C>) -> Result<(), Failure> {
         let is_late = self.remain(world) && world.now().since(self.since) >= PATIENCE;
         let Some((node, what)) = self.found.first().filter(|_| is_late) else { return Ok(()) };
-        Err(Failure::new("nothing_left_over", format!("node {node} still has {what}")))
+        Err(Failure::new("nothing_left_over", format!("node {} still has {what}", node_id(*node))))
     }
 }
 

@@ -30,7 +30,7 @@ pub fn check(image: &MetadataImage, machines: &[Machine<'_>], is_balanced: bool)
     check_targets(image, is_balanced)
         .and_then(|()| machines.iter().try_for_each(|machine| check_machine(image, machine)))
         .and_then(|()| match image.nodes().find(|node| machines.iter().all(|machine| machine.id != node.id)) {
-            Some(node) => Err(format!("the node with id {} has ended for good, and is a member", node.id)),
+            Some(node) => Err(format!("node {} has ended for good, and is a member", node.id)),
             None => Ok(()),
         })
         .map_err(|explanation| Failure::new("placement_converges", explanation))
@@ -44,10 +44,10 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
     }
     if let Some(Node { id, intent, .. }) = image.nodes().find(|node| node.intent != NodeIntent::Active) {
         let replicas = image.replicas_on(*id);
-        return Err(format!("the node with id {id} is still {}, and has {replicas} replicas", intent.name()));
+        return Err(format!("node {id} is still {}, and has {replicas} replicas", intent.name()));
     }
     if let Some(node) = image.nodes().find(|node| !node.is_live()) {
-        return Err(format!("the node with id {} counts as down", node.id));
+        return Err(format!("node {} counts as down", node.id));
     }
     let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
     let chosen = choose_voters(image, |_| false);
@@ -78,22 +78,22 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
         let most = used.iter().map(in_rack).max().unwrap_or(0);
         let is_free = |node: &Node| nodes.iter().all(|it| hosts(image, &[*it, node.id]) == 2);
         if let Some(Node { id, .. }) = unused.iter().find(|node| is_free(node) && in_rack(node) + 1 < most) {
-            return Err(format!("group {group} has {most} voters in one rack, and could move one to node id {id}"));
+            return Err(format!("group {group} has {most} voters in one rack, and could move one to node {id}"));
         }
     }
     Ok(())
 }
 
 fn check_machine(image: &MetadataImage, Machine { id, inspection, disk }: &Machine<'_>) -> Result<(), String> {
-    let inspection = inspection.as_ref().ok_or_else(|| format!("the node with id {id} does not run"))?;
+    let inspection = inspection.as_ref().ok_or_else(|| format!("node {id} does not run"))?;
     let node = image.node(*id).filter(|node| node.directory == inspection.directory);
-    let node = node.ok_or_else(|| format!("the node with id {id} runs, and its directory is no member"))?;
+    let node = node.ok_or_else(|| format!("node {id} runs, and its directory is no member"))?;
     let placed = image.partitions().filter_map(|it| Some((it.group, it.replica_in(*id, node.directory)?)));
     let placed: BTreeSet<(GroupId, ReplicaId)> = placed.chain([(GroupId::METADATA, node.metadata_replica)]).collect();
     let running = inspection.groups.iter().map(|replica| (replica.group, replica.replica)).collect();
     if let Some(found @ (group, replica)) = placed.symmetric_difference(&running).next() {
         let what = if placed.contains(found) { "lacks" } else { "still has" };
-        return Err(format!("the node with id {id} {what} replica {replica} of group {group}"));
+        return Err(format!("node {id} {what} replica {replica} of group {group}"));
     }
     for replica in &inspection.groups {
         let (voters, learners): (BTreeSet<ReplicaId>, _) = match image.partition_of_group(replica.group) {
@@ -105,14 +105,12 @@ fn check_machine(image: &MetadataImage, Machine { id, inspection, disk }: &Machi
         };
         let (group, known) = (replica.group, replica.membership.as_ref());
         if known.is_none_or(|known| known.is_joint() || known.voters != voters || known.learners != learners) {
-            return Err(format!(
-                "group {group} is to have the voters {voters:?}, and on node id {id} it has {known:?}"
-            ));
+            return Err(format!("group {group} is to have the voters {voters:?}, and on node {id} it has {known:?}"));
         }
     }
     let is_placed = |group| placed.iter().any(|(of, _)| *of == group);
     match disk.names().find(|file| matches!(file.directory(), Directory::Group(group) if !is_placed(group))) {
-        Some(file) => Err(format!("the node with id {id} still has {}", file.path())),
+        Some(file) => Err(format!("node {id} still has {}", file.path())),
         None => Ok(()),
     }
 }

@@ -31,7 +31,9 @@ impl<C: Core> World<C> {
         };
         match down.or_else(probe) {
             None => Ok(()),
-            Some((node, why)) => Err(Failure::new("ready_after_heal", format!("node {node} is not ready: {why}"))),
+            Some((node, why)) => {
+                Err(Failure::new("ready_after_heal", format!("node {} is not ready: {why}", node_id(node))))
+            }
         }
     }
 

@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::{GroupId, ReplicaId};
 
-use crate::{failure::Failure, world::core::Members};
+use crate::{
+    failure::Failure,
+    world::{core::Members, node::node_id},
+};
 
 /// `nodes`: each running node's memberships. `lost`: the replicas of wiped disks. `wanted`: replication factors.
 pub fn check(
@@ -29,14 +32,20 @@ pub fn check(
     for (node, members) in nodes.iter().enumerate().flat_map(|(node, all)| all.iter().map(move |one| (node, one))) {
         let Members { group, replica, .. } = members;
         if lost.contains(&(*group, *replica)) {
-            return failure(format!("replica {replica} of group {group} runs on node {node} and was lost with a disk"));
+            return failure(format!(
+                "replica {replica} of group {group} runs on node {} and was lost with a disk",
+                node_id(node)
+            ));
         }
         if members.is_joint
             || members.voters.union(&members.learners).copied().collect::<BTreeSet<_>>() != running[group]
         {
             return failure(format!(
                 "node {node} says that the voters of group {group} are {:?} and its learners {:?}, but those that run are {:?}",
-                members.voters, members.learners, running[group]
+                members.voters,
+                members.learners,
+                running[group],
+                node = node_id(node)
             ));
         }
     }

@@ -7,7 +7,12 @@ use std::collections::BTreeMap;
 
 use kauri_core::limits::FOLLOWER_HIBERNATION;
 
-use crate::{failure::Failure, history::Partition, time::Span, world::elastic::DISK_REPORT};
+use crate::{
+    failure::Failure,
+    history::Partition,
+    time::Span,
+    world::{elastic::DISK_REPORT, node::node_id},
+};
 
 /// The interval between checks.
 const PERIOD: Span = DISK_REPORT;
@@ -38,7 +43,8 @@ impl RemovedReplicaStops {
             return Ok(());
         }
         let (node, partition) = follower;
-        let explanation = format!("node {node} has served {partition} for {served} since its replica was removed");
+        let explanation =
+            format!("node {} has served {partition} for {served} since its replica was removed", node_id(node));
         Err(Failure::new("removed_replica_stops", explanation))
     }
 }

@@ -6,7 +6,10 @@ use kauri_core::{
 };
 
 use super::kept_segments::{IsGone, kept_segments};
-use crate::{failure::Failure, world::disk::Disk};
+use crate::{
+    failure::Failure,
+    world::{disk::Disk, node::node_id},
+};
 
 /// Checks the segments on `disks`, given as pairs of node index and disk.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone<'_>) -> Result<(), Failure> {
@@ -22,8 +25,13 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
                 segment.chunk(log.get(at..at + length).unwrap_or_default());
             }
             if let Some(finding) = segment.finish().first() {
-                let explanation =
-                    format!("node {node}: {} at byte {}: {}", finding.file.path(), finding.offset, finding.what);
+                let explanation = format!(
+                    "node {node}: {} at byte {}: {}",
+                    finding.file.path(),
+                    finding.offset,
+                    finding.what,
+                    node = node_id(node)
+                );
                 return Err(Failure::new("segments_verify", explanation));
             }
         }
@@ -70,6 +78,6 @@ mod tests {
         let crc = crc32c::crc32c(b"abc");
         assert_eq!(check([(0, &disk(crc))].into_iter(), &|_, _, _| false), Ok(()));
         let failure = check([(0, &disk(crc)), (1, &disk(crc ^ 1))].into_iter(), &|_, _, _| false).unwrap_err();
-        assert!(failure.explanation.starts_with("node 1: groups/7/00000000000001234567.log at byte 0"));
+        assert!(failure.explanation.starts_with("node 2: groups/7/00000000000001234567.log at byte 0"));
     }
 }

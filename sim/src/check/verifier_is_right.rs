@@ -16,13 +16,18 @@ use kauri_core::{
     },
 };
 
-use crate::{failure::Failure, rng::Rng, world::disk::Disk};
+use crate::{
+    failure::Failure,
+    rng::Rng,
+    world::{disk::Disk, node::node_id},
+};
 
 /// The size of the header of a WAL write.
 const HEADER_BYTES: u64 = 128;
 
 pub fn check(node: usize, disk: &Disk, rng: &mut Rng) -> Result<(), Failure> {
-    verify(disk, rng).map_err(|why| Failure::new("verifier_is_right", format!("on node {node} the verifier {why}")))
+    verify(disk, rng)
+        .map_err(|why| Failure::new("verifier_is_right", format!("on node {} the verifier {why}", node_id(node))))
 }
 
 fn verify(disk: &Disk, rng: &mut Rng) -> Result<(), String> {

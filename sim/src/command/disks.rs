@@ -9,7 +9,7 @@ use kauri_sim::{
     report::trace::Trace,
     time::{Instant, Span},
     workload,
-    world::World,
+    world::{World, node_id},
 };
 use slog::{Logger, o};
 
@@ -49,7 +49,7 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
         eprintln!("the run fails, and these are the disks of that moment: {}", world.names().apply_to(failure));
     }
     for node in 0..plan.nodes.len() {
-        let directory = Path::new(&out).join(format!("node-{node}"));
+        let directory = Path::new(&out).join(format!("node-{}", node_id(node)));
         for (file, bytes) in world.disk(node).durable() {
             let path = directory.join(file.path());
             let written = fs::create_dir_all(path.parent().expect("a file has a parent directory"))
@@ -57,6 +57,6 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
             written.map_err(|error| Failed::Usage(format!("{}: {error}", path.display())))?;
         }
     }
-    eprintln!("{out} holds the disks at {}; look at them with `kauri log dump --data-dir {out}/node-0`", world.now());
+    eprintln!("{out} holds the disks at {}; look at them with `kauri log dump --data-dir {out}/node-1`", world.now());
     Ok(())
 }

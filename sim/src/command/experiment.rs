@@ -182,6 +182,9 @@ impl<'a> Grid<'a> {
         if grid.runs() > RUNS_MAX {
             return Err(Failed::Usage(format!("an experiment may have {RUNS_MAX} runs: use fewer seeds or values")));
         }
+        if (0..grid.template.points()).any(|point| grid.template.lacks_format(point)) {
+            source::warn_of_missing_format(&options.file);
+        }
         Ok(grid)
     }
 

@@ -55,10 +55,10 @@ mod tests {
 
     #[test]
     fn a_plan_line_converts_to_a_json_object() {
-        let line = "at 12s cut ways=0>3,3>0 lasting=2s";
+        let line = "at 12s cut ways=1>4,4>1 lasting=2s";
         let json =
-            serde_json::json!({"schema":1,"line":"at","value":"12s","fault":"cut","ways":"0>3,3>0","lasting":"2s"});
+            serde_json::json!({"schema":2,"line":"at","value":"12s","fault":"cut","ways":"1>4,4>1","lasting":"2s"});
         assert_eq!(line_as_json(line), json);
-        assert_eq!(line_as_json("seed 7"), serde_json::json!({"schema":1,"line":"seed","value":"7"}));
+        assert_eq!(line_as_json("seed 7"), serde_json::json!({"schema":2,"line":"seed","value":"7"}));
     }
 }

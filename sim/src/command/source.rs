@@ -83,7 +83,19 @@ impl fmt::Display for Source {
 
 /// Reads a plan. Each of its parameters has its first value.
 pub(super) fn read(file: &str) -> Result<Plan, Failed> {
-    template(file)?.plan(0, None).map_err(|error| Failed::Usage(format!("{file}: {error}")))
+    let template = template(file)?;
+    if template.lacks_format(0) {
+        warn_of_missing_format(file);
+    }
+    template.plan(0, None).map_err(|error| Failed::Usage(format!("{file}: {error}")))
+}
+
+/// The author of a new plan may have forgotten the line, and the author of an old one sees other numbers in reports.
+pub(super) fn warn_of_missing_format(file: &str) {
+    eprintln!(
+        "warning: {file} has no line \"format 2\", so it counts nodes from 0 as in version 0.1.0: its node 0 is node 1 \
+         in all output. Add that line, and count from 1"
+    );
 }
 
 pub(super) fn template(file: &str) -> Result<Template, Failed> {

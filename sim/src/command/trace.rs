@@ -19,7 +19,7 @@ pub(super) struct Options {
     #[arg(long, value_delimiter = ',', default_value = "process,fault,replica")]
     #[arg(value_parser = [&Kind::ALL.map(Kind::name)[..], &["all"]].concat())]
     kind: Vec<String>,
-    /// Only events of this node
+    /// Only events of this node, counted from 1
     #[arg(long)]
     node: Option<usize>,
     /// Leave out the events of other partitions
@@ -42,13 +42,13 @@ pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(is_named).collect();
     // Times are printed in microseconds, so include the whole last microsecond.
     let (from, to) = (from.unwrap_or_default(), to.map_or(Instant(u64::MAX), |to| to + Span(999)));
-    if let Some(node) = node.filter(|node| *node >= plan.nodes.len()) {
-        return Err(Failed::Usage(format!("there is no node {node}; the last is {}", plan.nodes.len() - 1)));
+    if let Some(node) = node.filter(|node| !(1..=plan.nodes.len()).contains(node)) {
+        return Err(Failed::Usage(format!("there is no node {node}; the nodes are 1 to {}", plan.nodes.len())));
     }
     let wanted = group.clone();
     let trace = Trace::to(&kinds, move |traced| {
         let is_wanted = (from..=to).contains(&traced.at)
-            && node.is_none_or(|node| traced.event.is_of_node(node))
+            && node.is_none_or(|node| traced.event.is_of_node(node - 1))
             && wanted.as_ref().is_none_or(|group| traced.is_of_group(group));
         match (is_wanted, json) {
             (false, _) => {}

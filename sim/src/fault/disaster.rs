@@ -27,6 +27,7 @@ use crate::{
         core::{Core, Depth, Members, NodeView},
         disk::Disk,
         network::Site,
+        node::node_id,
     },
 };
 
@@ -149,7 +150,7 @@ impl<C: Core> World<C> {
             .collect();
         let plan = Plan::new(&directories).map_err(|conflict| conflict.to_string())?;
         let done = disaster_recovery::carry_out(&plan, &directories, &mut disks, &mut |_, _| Ok(None), wall, &logger)
-            .map_err(|(number, exit)| format!("node {}: {exit}", left[number]))?;
+            .map_err(|(number, exit)| format!("node {}: {exit}", node_id(left[number])))?;
         for directory in &plan.directories {
             let damage = directory.cut.as_ref().map(|cut| &cut.reason);
             if let Some(exit) = directory.unreadable.as_ref().or(damage) {
@@ -190,7 +191,9 @@ impl<C: Core> World<C> {
     pub(crate) fn disaster_recovery(&mut self) {
         let Some(node) = self.disaster_recovery.given_up.keys().next().copied() else { return };
         match self.is_everything_else_in_sync() {
-            Err(why) => self.note(None, || format!("copies on node {node} were given up, and it waits: {why}")),
+            Err(why) => {
+                self.note(None, || format!("copies on node {} were given up, and it waits: {why}", node_id(node)));
+            }
             Ok(()) => {
                 self.note(Some(node), || {
                     "its directory is emptied, because it holds copies that were given up".to_owned()

@@ -26,7 +26,7 @@ use crate::{
         World,
         core::Core,
         disk::{Disk, OneShotFault, damage::UNREADABLE_BYTES},
-        node::Node,
+        node::{Node, node_id},
     },
 };
 
@@ -308,7 +308,7 @@ impl<C: Core> World<C> {
     pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
         if !self.copies.may_have_lost_state(index) {
             let explanation =
-                format!("node {index} gives its replicas up, but nothing is lost that others cannot repair");
+                format!("node {} gives its replicas up, but nothing is lost that others cannot repair", node_id(index));
             self.plan.checks.inside(Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now())))?;
         }
         self.fault_effects.add(FaultEffect::IncarnationBegan);
@@ -323,7 +323,7 @@ impl<C: Core> World<C> {
     /// Checks that a process exited in the turn in which it saw a failed write or sync.
     pub(crate) fn check_exited(&mut self, index: usize, start: u32) -> Result<(), Failure> {
         if self.nodes[index].starts == start && self.nodes[index].process.is_some() {
-            let explanation = format!("node {index} goes on although a write or sync of it failed");
+            let explanation = format!("node {} goes on although a write or sync of it failed", node_id(index));
             return Err(Failure::new("disk_failure_ends_process", explanation).at(self.schedule.now()));
         }
         Ok(())

@@ -22,7 +22,7 @@ use crate::{
     failure::Failure,
     rng::Rng,
     time::Instant,
-    world::{World, core::Core},
+    world::{World, core::Core, node::node_id},
 };
 
 /// The term of forged Raft messages: legal, and beyond all real ones.
@@ -111,7 +111,7 @@ impl<C: Core> World<C> {
             closed.into_iter().for_each(|link| self.input(index, Input::LinkDown { link }));
             return Ok(());
         };
-        Err(Failure::new("forgeries_refused", format!("node {index} {what}")).at(self.schedule.now()))
+        Err(Failure::new("forgeries_refused", format!("node {} {what}", node_id(index))).at(self.schedule.now()))
     }
 }
 

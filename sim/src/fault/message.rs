@@ -90,7 +90,9 @@ impl<C: Core> World<C> {
                 unreachable!("only message faults are armed")
             };
             self.fault_effects.add(FaultEffect::Message);
-            self.note(Some(node), || format!("{}: {spoken}, from node {sender}", action.name()));
+            self.note(Some(node), || {
+                format!("{}: {spoken}, from node {sender}", action.name(), sender = node_id(sender))
+            });
             match action {
                 MessageAction::Drop => {}
                 MessageAction::Delay | MessageAction::Duplicate => {

@@ -21,6 +21,7 @@ use crate::{
         core::{Core, Depth, GroupView, NodeView},
         disk::Disk,
         network::Site,
+        node::node_id,
     },
 };
 
@@ -116,7 +117,8 @@ impl<C: Core> World<C> {
             Some((node, GroupView { group, applied, .. })) => Err(Failure::new(
                 "one_history",
                 format!(
-                    "group {group} stays at index {applied} on node {node}, in a state that its leader does not have"
+                    "group {group} stays at index {applied} on node {}, in a state that its leader does not have",
+                    node_id(*node)
                 ),
             )),
         }
@@ -126,8 +128,10 @@ impl<C: Core> World<C> {
     pub(crate) fn check_given_up(&self, node: usize) -> Result<(), Failure> {
         match self.nodes[node].view.diverged.first() {
             Some(group) if !self.disaster_recovery.has_happened && !self.copies.is_over_budget() => {
-                let explanation =
-                    format!("node {node} has found two histories of group {group}, and no disk was restored");
+                let explanation = format!(
+                    "node {} has found two histories of group {group}, and no disk was restored",
+                    node_id(node)
+                );
                 Err(Failure::new("one_history", explanation).at(self.schedule.now()))
             }
             Some(_) | None => Ok(()),

@@ -10,7 +10,7 @@ use kauri_core::{
     metadata::topic::TopicName,
 };
 
-use super::{Configuration, Fault, LineError, OutOfRange, Plan, TimedFault, limits};
+use super::{Configuration, Fault, LineError, OutOfRange, Plan, TimedFault, format::site_number, limits};
 use crate::time::Span;
 
 /// The smallest WAL file size of any seed. Real nodes use larger files, which hit fewer edge cases.
@@ -18,7 +18,7 @@ const WAL_FILE_BYTES_MIN: u64 = 64 << 10;
 /// How long a fault may outlast the chaos.
 const LATE_MAX: Span = Span::seconds(10);
 
-/// An error from parsing or validating a plan.
+/// An error from parsing or validating a plan. Its nodes and sites count from 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error("line {line}: {error}")]
@@ -91,15 +91,15 @@ impl Plan {
             return Err(PlanError::Voters(voters));
         }
         if let Some(node) = self.nodes.iter().position(|node| !matches!(node.disk.sector_bytes, 512 | 4_096)) {
-            return Err(PlanError::Sector(node));
+            return Err(PlanError::Sector(site_number(node)));
         }
         self.check_topics()?;
         self.check_faults()?;
         self.check_clients()?;
         self.check_elastic()?;
         let mut paths = BTreeSet::new();
-        for (from, to) in self.network.delays.iter().map(|path| path.way) {
-            if from.max(to) >= self.sites() {
+        for (from, to) in self.network.delays.iter().map(|path| (site_number(path.way.0), site_number(path.way.1))) {
+            if from.max(to) > self.sites() {
                 return Err(PlanError::NoSuchSite { site: from.max(to), line: format!("path way={from}>{to}") });
             }
             if !paths.insert((from, to)) {
@@ -185,7 +185,7 @@ impl Plan {
                 _ => (self.nodes.len(), repeats(&fault.sites())),
             };
             if let Some(site) = sites.iter().find(|site| **site >= existing) {
-                return Err(PlanError::NoSuchSite { site: *site, line: timed.to_string() });
+                return Err(PlanError::NoSuchSite { site: site_number(*site), line: timed.to_string() });
             }
             if names_node_twice {
                 return Err(PlanError::NodeTwice(timed.to_string()));
@@ -241,7 +241,7 @@ mod tests {
     fn clients_and_sectors_that_do_not_fit_are_refused() {
         let text = Plan::example("bridge").to_string();
         for (setting, lines, error) in [
-            ("", "topic_lifecycle pause=1s\nat 9s disaster left=0", "topic_lifecycle 0: its checks do not hold"),
+            ("", "topic_lifecycle pause=1s\nat 9s disaster left=1", "topic_lifecycle 0: its checks do not hold"),
             ("offsets_expire=8s", "transactions client=sdk pause=1s", "transactions 0: it relies on"),
             ("", "access_control pause=1s", "access_control 0: a plan may have one"),
             (
@@ -254,7 +254,7 @@ mod tests {
             let message = text.parse::<Plan>().expect_err(lines).to_string();
             assert!(message.starts_with(error), "{message}");
         }
-        assert_eq!(text.replace("sector=", "sector=1").parse::<Plan>(), Err(PlanError::Sector(0)));
+        assert_eq!(text.replace("sector=", "sector=1").parse::<Plan>(), Err(PlanError::Sector(1)));
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn unknown_sites_and_repeated_nodes_are_refused() {
         let text = Plan::example("bridge").to_string();
-        for line in ["path way=0>99 delay=constant:1ms", "at 9s cut ways=99>0 for=1s", "at 9s disaster left=0,99"] {
+        for line in ["path way=1>99 delay=constant:1ms", "at 9s cut ways=99>1 for=1s", "at 9s disaster left=1,99"] {
             let message = format!("{text}{line}\n").parse::<Plan>().expect_err(line).to_string();
             assert!(message.contains("names node or site 99, which does not exist"), "{message}");
         }

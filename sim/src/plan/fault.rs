@@ -6,8 +6,9 @@ use kauri_core::coverage::CoveragePoint;
 
 use super::{
     ByRole, DiskFault, GroupName, MessageAction, MessageKind, Operation,
+    format::site_number,
     limits::{CLOCK_MILLISECONDS, DISK_BYTES_MAX, FACTORS},
-    line::{Value, named_enum, plan_entries},
+    line::{Field, Value, named_enum, plan_entries},
 };
 use crate::{rng::Chance, time::Span};
 
@@ -177,6 +178,23 @@ plan_entries! {
         Operator(Operation),
         /// A fault whose nodes are chosen when it begins.
         ByRole(ByRole),
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let numbered = self.renumbered(&|site| Some(site_number(site)));
+        Verbatim(numbered.as_ref().unwrap_or(self)).fmt(f)
+    }
+}
+
+/// Prints a fault without converting its sites from indexes to numbers.
+pub(super) struct Verbatim<'a>(pub(super) &'a Fault);
+
+impl fmt::Display for Verbatim<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.name())?;
+        self.0.write("", f)
     }
 }
 

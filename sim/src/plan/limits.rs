@@ -118,7 +118,7 @@ mod tests {
             ("producer", "producer client=sdk pause=1ms value_bytes=900000"),
             ("sockets", "sockets buffer_bytes=65536 give_up=0s..18446744073s dial_timeout=1s"),
             ("network", "network delay=constant:18446744073s loss=0 fragment=0 bytes_per_microsecond=125"),
-            ("at", "at 18446744073s reset a=0 b=1"),
+            ("at", "at 18446744073s reset a=1 b=2"),
             ("at", "at 9s rollback node=1 age=18446744073s down=1s"),
             ("at", "at 9s aimed node=1 moment=any-done count=1 kind=power down=18446744073s within=18446744073s"),
             ("at", "at 9s full-disk node=1 room=18446744073709551615 for=5s"),
@@ -133,6 +133,6 @@ mod tests {
             "node voter=true operation=50us sync=500us bytes_per_microsecond=500 depth=4 sector=512 power=A wall=0";
         let message =
             refused("node", &format!("{node} drift=-9223372036854775808 rate=0 turn=10us input=1us inputs_max=9"));
-        assert_eq!(message, "node 0: drift is -9223372036854775808, and must be from -100000 to 100000");
+        assert_eq!(message, "node 1: drift is -9223372036854775808, and must be from -100000 to 100000");
     }
 }

@@ -146,7 +146,7 @@ pub(super) fn parse_value<T: Value>(key: &'static str, text: &str) -> Result<T, 
     T::parse(text).ok_or_else(|| match T::words() {
         words if words.is_empty() => LineError::Value { key, value: text.to_owned() },
         // These lines have a value without a key.
-        words if ["at", "chaos", "heal", "checks", "focus"].contains(&key) => LineError::unknown(text, words),
+        words if ["format", "at", "chaos", "heal", "checks", "focus"].contains(&key) => LineError::unknown(text, words),
         words => LineError::unknown(&format!("{key}={text}"), words),
     })
 }
@@ -293,13 +293,6 @@ macro_rules! plan_entries {
                         $(Self::$nested { $inner, .. } => $inner.name(),)?
                     )*)?
                 }
-            }
-        }
-
-        impl ::std::fmt::Display for $name {
-            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
-                f.write_str(self.name())?;
-                $crate::plan::line::Field::write(self, "", f)
             }
         }
 

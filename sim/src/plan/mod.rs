@@ -16,6 +16,7 @@ mod elastic;
 mod examples;
 mod fault;
 mod focus;
+mod format;
 mod hosts;
 pub(crate) mod limits;
 pub(crate) mod line;
@@ -59,12 +60,13 @@ pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use examples::EXAMPLES;
 pub use fault::{Aim, CrashKind, Fault, Moment, StoreFault, TimedFault};
 pub use focus::Focus;
+pub use format::Format;
 pub use line::{LineError, OutOfRange};
 pub use message::{MessageAction, MessageKind};
 pub use role::{ByRole, GroupName, Role};
 pub use template::{Parameter, Template};
 
-/// All inputs that determine a run.
+/// All inputs that determine a run. Nodes are named by their indexes in `nodes`; text counts them from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub seed: u64,

@@ -9,6 +9,7 @@ use kauri_core::coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOP
 
 use super::{
     DiskFault, Fault, LineError, MessageAction, Operation, OutOfRange, Plan,
+    fault::Verbatim,
     line::{Field, Pairs, Value},
 };
 use crate::{time::Span, world::node::COORDINATOR_PARTITIONS};
@@ -223,7 +224,8 @@ impl Field for ByRole {
             let role = site.parse().ok().and_then(|site| self.roles.get(placeholder(site)));
             Ok::<_, fmt::Error>(role.map_or_else(|| site.to_owned(), Role::to_string))
         };
-        self.fault.to_string().split(' ').skip(1).try_for_each(|pair| write!(f, " {}", map_sites(pair, named)?))
+        let text = Verbatim(&self.fault).to_string();
+        text.split(' ').skip(1).try_for_each(|pair| write!(f, " {}", map_sites(pair, named)?))
     }
 
     fn check_limits(&self, key: &str) -> Result<(), OutOfRange> {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: substitution keeps the numbers of lines, so that errors point into the file.
 
-use super::{LineError, Plan, PlanError};
+use super::{LineError, Plan, PlanError, format::Format};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameter {
@@ -105,6 +105,16 @@ impl Template {
             lines.push(format!("seed {seed}"));
         }
         lines.join("\n").parse()
+    }
+
+    /// Whether the text has no line `format`, although the meaning of this combination depends on it.
+    pub fn lacks_format(&self, point: u64) -> bool {
+        if self.lines.iter().any(|line| Format::is_declared_by(line)) {
+            return false;
+        }
+        let mut newest = self.clone();
+        newest.lines.push(Format::LINE.to_owned());
+        newest.plan(point, None) != self.plan(point, None)
     }
 
     fn substitute<'a>(&self, mut value: impl FnMut(usize) -> &'a str) -> Result<Vec<String>, PlanError> {

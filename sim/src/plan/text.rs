@@ -8,6 +8,7 @@ use super::{
     Behaviour, Checks, Configuration, DiskBudget, Elastic, Focus, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,
     TimedFault,
     draw::HEAL,
+    format::{Format, site_number},
     limits::{self, NODES_MAX},
     line::{Field, LineError, Pairs, parse_value, plan_line},
     rate::Rate,
@@ -15,7 +16,7 @@ use super::{
 };
 use crate::{
     time::Span,
-    workload::Workload,
+    workload::{Workload, consumer::ConsumerPlan},
     world::network::{PathQuality, SocketLimits},
 };
 
@@ -23,7 +24,8 @@ use crate::{
 const CHAOS_MIN: Span = Span::seconds(30);
 
 /// The first words of all lines but those of clients.
-const WORDS: [&str; 18] = [
+const WORDS: [&str; 19] = [
+    "format",
     "seed",
     "chaos",
     "heal",
@@ -52,7 +54,7 @@ impl Plan {
         lines.push(("network", None, &self.network.quality));
         lines.push(("sockets", None, &self.network.sockets));
         lines.extend((0..).zip(&self.network.delays).map(|(number, line)| ("path", Some(number), line as _)));
-        lines.extend((0..).zip(&self.nodes).map(|(number, line)| ("node", Some(number), line as _)));
+        lines.extend((1..).zip(&self.nodes).map(|(number, line)| ("node", Some(number), line as _)));
         lines.extend((0..).zip(&self.workload.topics).map(|(number, line)| ("topic", Some(number), line as _)));
         lines.extend(self.workload.lines().map(|(kind, number, line)| (kind.word, Some(number), line as _)));
         if self.behaviour != Behaviour::default() {
@@ -65,12 +67,20 @@ impl Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", Format::LINE)?;
         writeln!(f, "seed {}\nchaos {}\nheal {}", self.seed, self.chaos, self.heal)?;
         if self.checks != Checks::All {
             writeln!(f, "checks {}", self.checks.name())?;
         }
         self.focus.iter().try_for_each(|focus| writeln!(f, "focus {}", focus.name()))?;
-        for (word, _, line) in self.lines() {
+        let mut numbered = self.clone();
+        for path in &mut numbered.network.delays {
+            path.way = (site_number(path.way.0), site_number(path.way.1));
+        }
+        for consumer in &mut numbered.workload.consumers {
+            consumer.beside = consumer.beside.map(site_number);
+        }
+        for (word, _, line) in numbered.lines() {
             f.write_str(word)?;
             line.write("", f)?;
             writeln!(f)?;
@@ -97,6 +107,7 @@ plan_line! {
 /// A partly parsed plan.
 #[derive(Default)]
 struct Parts {
+    format: Option<Format>,
     seed: Option<u64>,
     chaos: Option<Span>,
     heal: Option<Span>,
@@ -119,34 +130,41 @@ struct Parts {
 
 impl Parts {
     fn line(&mut self, line: &str) -> Result<(), LineError> {
+        let format = self.format.unwrap_or_default();
+        let fault = |word, pairs: &[&str]| format.with_indexes(&role::parse_fault(word, pairs)?);
         match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["format", value] => once(&mut self.format, "format", parse_value("format", value)?),
             ["seed", value] => once(&mut self.seed, "seed", parse_value("seed", value)?),
             ["chaos", value] => once(&mut self.chaos, "chaos", parse_value("chaos", value)?),
             ["heal", value] => once(&mut self.heal, "heal", parse_value("heal", value)?),
             ["checks", value] => once(&mut self.checks, "checks", parse_value("checks", value)?),
             ["focus", value] => once(&mut self.focus, "focus", parse_value("focus", value)?),
-            ["seed" | "chaos" | "heal" | "checks" | "focus", _, extra, ..] => Err(LineError::Extra(extra.to_owned())),
+            ["format" | "seed" | "chaos" | "heal" | "checks" | "focus", _, extra, ..] => {
+                Err(LineError::Extra(extra.to_owned()))
+            }
             ["at", at, word, ref rest @ ..] => {
-                self.faults.push(TimedFault { at: parse_value("at", at)?, fault: role::parse_fault(word, rest)? });
+                self.faults.push(TimedFault { at: parse_value("at", at)?, fault: fault(word, rest)? });
                 Ok(())
             }
             ["during", window, rate, word, ref rest @ ..] => {
-                self.rates.push(Rate::parse(window, rate, role::parse_fault(word, rest)?)?);
+                self.rates.push(Rate::parse(window, rate, fault(word, rest)?)?);
                 Ok(())
             }
-            [] | ["seed" | "chaos" | "heal" | "checks" | "focus" | "at" | "during", ..] => Err(LineError::Short),
+            [] | ["format" | "seed" | "chaos" | "heal" | "checks" | "focus" | "at" | "during", ..] => {
+                Err(LineError::Short)
+            }
             [word, ref rest @ ..] => {
                 let known = WORDS.into_iter().chain(self.workload.kinds().map(|(kind, _)| kind.word));
                 let known: Vec<&str> = known.collect();
                 if !known.contains(&word) {
                     return Err(LineError::unknown(word, known));
                 }
-                self.pairs(Pairs::split(word, rest)?)
+                self.pairs(Pairs::split(word, rest)?, format)
             }
         }
     }
 
-    fn pairs(&mut self, pairs: Pairs<'_>) -> Result<(), LineError> {
+    fn pairs(&mut self, pairs: Pairs<'_>, format: Format) -> Result<(), LineError> {
         let word = pairs.word;
         match word {
             "configuration" => once(&mut self.configuration, word, pairs.parse()?)?,
@@ -157,7 +175,15 @@ impl Parts {
             "budget" => once(&mut self.budget, word, pairs.parse()?)?,
             "rare" => once(&mut self.rare, word, pairs.end_with("sites")?)?,
             "small" => once(&mut self.small, word, pairs.end_with("limits")?)?,
-            "path" => self.delays.push(pairs.parse()?),
+            "path" => {
+                let SlowPath { way: (from, to), delay } = pairs.parse()?;
+                self.delays.push(SlowPath { way: (format.index(from)?, format.index(to)?), delay });
+            }
+            "consumer" => {
+                let mut consumer: ConsumerPlan = pairs.parse()?;
+                consumer.beside = consumer.beside.map(|number| format.index(number)).transpose()?;
+                self.workload.consumers.push(consumer);
+            }
             "node" => {
                 let Nodes { count, node } = pairs.parse()?;
                 // One node too many is enough for the error.
@@ -193,8 +219,10 @@ impl FromStr for Plan {
     /// Reads what `Display` wrote, and draws the faults of rates. Empty lines and `#` comments are skipped.
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut parts = Parts::default();
-        for (number, line) in text.lines().enumerate() {
-            let line = without_comment(line);
+        let mut lines = Vec::from_iter(text.lines().map(without_comment).enumerate());
+        // The format decides what the other lines mean, wherever it stands.
+        lines.sort_by_key(|(_, line)| !Format::is_declared_by(line));
+        for (number, line) in lines {
             if !line.is_empty() {
                 parts.line(line).map_err(|error| PlanError::Line { line: number + 1, error })?;
             }
@@ -263,9 +291,9 @@ mod tests {
     #[test]
     fn an_error_names_its_line() {
         let text = Plan::draw(1).to_string();
-        let broken = text.replace("seed 1\n", "seed 1\n\n# a comment\nat 3s pause node=0\n");
+        let broken = text.replace("seed 1\n", "seed 1\n\n# a comment\nat 3s pause node=1\n");
         let error = broken.parse::<Plan>().unwrap_err();
-        assert_eq!(error.to_string(), "line 4: \"for\" is missing");
+        assert_eq!(error.to_string(), "line 5: \"for\" is missing");
         let broken = format!("{text}at 3s pause node=77 for=1s\n");
         let line = "at 3s pause node=77 for=1s".to_owned();
         assert_eq!(broken.parse::<Plan>(), Err(PlanError::NoSuchSite { site: 77, line }));
@@ -284,8 +312,8 @@ mod tests {
             let error = format!("{text}{single}\n{single}\n").parse::<Plan>().expect_err(single).to_string();
             assert!(error.starts_with("line ") && error.ends_with("is there twice"), "{error}");
         }
-        let path = "path way=0>1 delay=constant:1ms\n";
-        let twice = PlanError::PathTwice { from: 0, to: 1 };
+        let path = "path way=1>2 delay=constant:1ms\n";
+        let twice = PlanError::PathTwice { from: 1, to: 2 };
         assert_eq!(format!("{text}{path}{path}").parse::<Plan>(), Err(twice));
         for line in ["probe pause=1s pause=2s", "seed 1 2", "chaos 1s for=2s"] {
             let text = text.lines().filter(|old| first_word(old) != first_word(line)).collect::<Vec<_>>().join("\n");

@@ -15,6 +15,7 @@ use crate::{
     failure::Failure,
     plan::{Fault, Plan, TimedFault},
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 /// The time limit for a graceful shutdown.
@@ -151,13 +152,14 @@ impl Nemesis {
                     self.due.insert((self.clock.now() + down, Step::Start { node: index }));
                 }
                 (Some(status), _) => {
-                    let explanation = format!("node {index} ended with {status}:\n{}", node.log_tail());
+                    let explanation =
+                        format!("node {id} ended with {status}:\n{}", node.log_tail(), id = node_id(index));
                     return Err(Failure::new("never_ends_by_itself", explanation));
                 }
                 (None, Some((since, _))) if self.clock.now().since(since) > STOP_TIMEOUT => {
                     return Err(Failure::new(
                         "stops_when_asked",
-                        format!("node {index} still runs, {STOP_TIMEOUT} later"),
+                        format!("node {} still runs, {STOP_TIMEOUT} later", node_id(index)),
                     ));
                 }
                 (None, _) => {}
@@ -286,7 +288,7 @@ impl Nemesis {
         }
         for index in 0..nodes.len() {
             if let Err(report) = nodes.node(index).verify_log().map_err(failed("kauri log verify"))? {
-                return Ok(Err(Failure::new("segments_verify", format!("node {index}: {report}"))));
+                return Ok(Err(Failure::new("segments_verify", format!("node {}: {report}", node_id(index)))));
             }
         }
         Ok(Ok(()))

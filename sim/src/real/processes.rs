@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{net::TcpListener, runtime::Handle};
 
 use super::{RealError, failed, names::Names, network::Network, ports};
-use crate::plan::Plan;
+use crate::{plan::Plan, world::node::node_id};
 
 /// The smallest WAL file size that a real node accepts.
 const WAL_FILE_BYTES: u64 = 40 << 20;
@@ -87,11 +87,12 @@ impl Nodes {
         let (clients, peers) = ports.split_at(count);
         let mut nodes = Vec::new();
         for node in 0..count {
+            let id = node_id(node);
             let advertised = advertise(node, clients[node])?;
             let mut text = format!(
-                "node = {node}\ndata_dir = {:?}\nlisten = \"{}\"\nadvertised = \"{advertised}\"\npeer_listen = \"{}\"\nwal_file_bytes = {WAL_FILE_BYTES}\n\
+                "node = {id}\ndata_dir = {:?}\nlisten = \"{}\"\nadvertised = \"{advertised}\"\npeer_listen = \"{}\"\nwal_file_bytes = {WAL_FILE_BYTES}\n\
                  wal_budget_bytes = {}\nsegment_bytes = {}\nretention_check_interval_ms = 1000\nbalance = \"off\"\n{configuration}",
-                directory.join(format!("node-{node}")),
+                directory.join(format!("node-{id}")),
                 clients[node],
                 peers[node],
                 8 * WAL_FILE_BYTES,
@@ -101,15 +102,15 @@ impl Nodes {
             for (other, peer) in peers.iter().enumerate() {
                 let address = if other == node { *peer } else { path(network, runtime, node, other, *peer)? };
                 let voter = plan.nodes[other].voter;
-                text += &format!("[[nodes]]\nid = {other}\naddress = \"{address}\"\nvoter = {voter}\n");
+                text += &format!("[[nodes]]\nid = {}\naddress = \"{address}\"\nvoter = {voter}\n", node_id(other));
             }
-            let config = directory.join(format!("node-{node}.toml"));
+            let config = directory.join(format!("node-{id}.toml"));
             fs::write(&config, text).map_err(failed(config.display().to_string()))?;
             nodes.push(Node {
                 program: program.clone(),
                 config,
-                data: directory.join(format!("node-{node}")),
-                log: directory.join(format!("node-{node}.log")),
+                data: directory.join(format!("node-{id}")),
+                log: directory.join(format!("node-{id}.log")),
                 address: clients[node],
                 advertised,
                 process: None,

@@ -14,7 +14,7 @@ mod trace_json;
 pub mod why;
 
 /// The version of docs/simulator/simulation-json.md. Within one version, fields keep their names and meanings.
-const SCHEMA: u32 = 1;
+const SCHEMA: u32 = 2;
 
 /// Adds the schema version to a JSON object that a command prints.
 pub fn with_schema(mut object: serde_json::Value) -> serde_json::Value {

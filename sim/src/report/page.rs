@@ -22,6 +22,7 @@ use crate::{
     },
     run::Outcome,
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 const PAGE: &str = include_str!("page.html");
@@ -186,7 +187,7 @@ impl Lists<'_> {
 
     /// When a node was down, starting and serving.
     fn add_states(&mut self, node: usize, events: &Events) {
-        let mut state = ("down", format!("node {node}: not started"), Instant::default());
+        let mut state = ("down", format!("node {}: not started", node_id(node)), Instant::default());
         let own = events.iter().filter(|(_, event)| event.kind() == Kind::Process && event.is_of_node(node));
         let changes = own.filter_map(|(at, event)| {
             let next = match event {

@@ -161,7 +161,7 @@ mod tests {
         summary.add(&outcome(Some(Failure::new("order", "x"))));
         let json = summary.json();
         let keys = "schema seeds failures simulated_seconds acknowledged failed unknown healed repeated".split(' ');
-        assert_eq!(keys.map(|key| json[key].clone()).collect::<Json>(), json!([1, 2, 1, 240, 1200, 2, 4, 2, 0]));
+        assert_eq!(keys.map(|key| json[key].clone()).collect::<Json>(), json!([2, 2, 1, 240, 1200, 2, 4, 2, 0]));
         assert_eq!(json["fault_effects"]["partition"], 0);
         assert_eq!(json["coverage_points"]["disk-full"], 2);
         assert!(summary.verdict().starts_with("FAIL  1 of 2 seeds failed; 1200 records in 240"));

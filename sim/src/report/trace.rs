@@ -19,6 +19,7 @@ use crate::{
     plan::{CrashKind, Fault, line::named_enum},
     report::{names::Names, trace_groups::GroupEvent},
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 named_enum! {
@@ -223,17 +224,19 @@ impl Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Started { node, start } => write!(f, "node {node}: start {start}"),
-            Self::Reached { node, what } => write!(f, "node {node}: {what}"),
-            Self::Crashed { node, kind: CrashKind::Process, down } => write!(f, "node {node}: killed, down for {down}"),
-            Self::Crashed { node, kind: CrashKind::Power, down } => {
-                write!(f, "node {node}: power lost, down for {down}")
+            Self::Started { node, start } => write!(f, "node {}: start {start}", node_id(*node)),
+            Self::Reached { node, what } => write!(f, "node {}: {what}", node_id(*node)),
+            Self::Crashed { node, kind: CrashKind::Process, down } => {
+                write!(f, "node {}: killed, down for {down}", node_id(*node))
             }
-            Self::Exited { node, why } => write!(f, "node {node}: exit: {why}"),
+            Self::Crashed { node, kind: CrashKind::Power, down } => {
+                write!(f, "node {}: power lost, down for {down}", node_id(*node))
+            }
+            Self::Exited { node, why } => write!(f, "node {}: exit: {why}", node_id(*node)),
             Self::FaultBegan { fault, .. } => write!(f, "fault: {fault}"),
             Self::FaultOver { fault, .. } => write!(f, "over: {fault}"),
             Self::Healed => f.write_str("the chaos is over"),
-            Self::Note { node: Some(node), text } => write!(f, "node {node}: {text}"),
+            Self::Note { node: Some(node), text } => write!(f, "node {}: {text}", node_id(*node)),
             Self::Note { node: None, text } | Self::ClientNote { text } => f.write_str(text),
             Self::Sent { partition, value } => write!(f, "{value} is sent to {partition}"),
             Self::Acknowledged { partition, value, offset } => {
@@ -267,16 +270,19 @@ impl fmt::Display for Event {
             Self::HistoryRestarted { kept } => {
                 write!(f, "clients begin again; {} records that they knew are left", kept.len())
             }
-            Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => {
+            Self::Replica { node, replica: Replica { group, term, is_leader, commit, applied, .. } } => {
                 let role = if *is_leader { "leads" } else { "follows" };
                 write!(
                     f,
-                    "node {node}: replica {replica} of group {group} {role} in term {term}, committed {commit}, applied {applied}"
+                    "node {}: {role} group {group} in term {term}, committed {commit}, applied {applied}",
+                    node_id(*node)
                 )
             }
-            Self::Message { from, to, spoken, .. } => write!(f, "node {from} to node {to}: {spoken}"),
+            Self::Message { from, to, spoken, .. } => {
+                write!(f, "node {} to node {}: {spoken}", node_id(*from), node_id(*to))
+            }
             Self::Durable { node, entries } => {
-                write!(f, "node {node}: on disk:")?;
+                write!(f, "node {}: on disk:", node_id(*node))?;
                 for Durable { group, index, term, values } in entries {
                     write!(f, " group {group} index {index} term {term}")?;
                     if !values.is_empty() {
@@ -405,9 +411,12 @@ struct Pairs<'a>(&'a mut String);
 
 impl Serializer for Pairs<'_> {
     fn emit_arguments(&mut self, key: Key, value: &fmt::Arguments<'_>) -> slog::Result {
-        // The core knows nodes by their broker ids, which are one higher than the indexes of plans and traces.
-        let key = if key == "node" { "broker_id" } else { key };
-        Ok(write!(self.0, " {key}={value}")?)
+        // Both the world and the core add the node to a line.
+        let pair = format!("{key}={value}");
+        if !self.0.split(' ').any(|known| known == pair) {
+            write!(self.0, " {pair}")?;
+        }
+        Ok(())
     }
 }
 

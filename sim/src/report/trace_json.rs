@@ -10,6 +10,7 @@ use crate::{
         with_schema,
     },
     time::Instant,
+    world::node::node_id,
 };
 
 impl Traced<'_> {
@@ -40,16 +41,17 @@ impl Event {
     }
 
     fn fields(&self) -> Json {
+        let id = |node: &usize| node_id(*node).0;
         match self {
-            Self::Started { node, start } => json!({ "node": node, "start": start }),
-            Self::Reached { node, what } => json!({ "node": node, "what": what }),
-            Self::Crashed { node, kind, down } => json!({ "node": node, "crash": kind.name(), "down": down.0 }),
-            Self::Exited { node, why } => json!({ "node": node, "why": why }),
+            Self::Started { node, start } => json!({ "node": id(node), "start": start }),
+            Self::Reached { node, what } => json!({ "node": id(node), "what": what }),
+            Self::Crashed { node, kind, down } => json!({ "node": id(node), "crash": kind.name(), "down": down.0 }),
+            Self::Exited { node, why } => json!({ "node": id(node), "why": why }),
             Self::FaultBegan { entry, fault } | Self::FaultOver { entry, fault } => {
                 json!({ "entry": entry, "fault": fault.to_string() })
             }
             Self::Healed | Self::ClientNote { .. } => json!({}),
-            Self::Note { node, .. } => json!({ "node": node }),
+            Self::Note { node, .. } => json!({ "node": node.as_ref().map(id) }),
             Self::Sent { partition, value } | Self::Failed { partition, value } => {
                 json!({ "partition": partition.0, "value": value.to_string() })
             }
@@ -59,7 +61,7 @@ impl Event {
             Self::Refused { what } => json!({ "what": what }),
             Self::HistoryRestarted { kept } => json!({ "kept": kept.iter().map(placed_record).collect::<Json>() }),
             Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => json!({
-                "node": node,
+                "node": id(node),
                 "group": group.0,
                 "replica": replica.0,
                 "term": term.0,
@@ -68,10 +70,10 @@ impl Event {
                 "applied": applied.0,
             }),
             Self::Message { from, to, sent, spoken } => {
-                json!({ "from": from, "to": to, "sent": sent.map(|sent| sent.0), "group": spoken.envelope.group.0 })
+                json!({ "from": id(from), "to": id(to), "sent": sent.map(|sent| sent.0), "group": spoken.envelope.group.0 })
             }
             Self::Durable { node, entries } => {
-                json!({ "node": node, "entries": entries.iter().map(entry).collect::<Json>() })
+                json!({ "node": id(node), "entries": entries.iter().map(entry).collect::<Json>() })
             }
             Self::Acknowledged { partition, value, offset } => placed_record(&(*partition, *offset, *value)),
             Self::Group(event) => event.fields(),
@@ -89,7 +91,7 @@ impl Event {
                     "high_watermark": high_watermark.map(|offset| offset.0),
                     "source": source,
                     "epoch": epoch,
-                    "node": node,
+                    "node": node.map(id),
                 })
             }
             Self::OffsetForTimestamp { partition, requested_at, sought, found } => {
@@ -158,7 +160,7 @@ mod tests {
         assert_eq!(
             read.json(Instant(5)),
             json!({
-                "schema": 1, "at": 5, "kind": "client", "event": "read", "consumer": 0, "partition": 3,
+                "schema": 2, "at": 5, "kind": "client", "event": "read", "consumer": 0, "partition": 3,
                 "records": [{"offset": 4, "value": "p1-2"}], "high_watermark": 9, "source": "leader",
                 "epoch": 6, "node": null, "text": "consumer 0 reads 4 to 4 of partition #3"
             })

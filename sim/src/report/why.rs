@@ -11,6 +11,7 @@ use crate::{
     history::{Partition, Value},
     report::trace::{Durable, Event, Kind, Replica},
     time::Instant,
+    world::node::node_id,
 };
 
 /// The kinds of events that a run must record for [`timeline`].
@@ -110,10 +111,11 @@ fn describe_event(
             let describe = |(entry, (_, index, term)): (&Durable, &(GroupId, LogIndex, Term))| {
                 let Durable { group, term: written, .. } = entry;
                 if written == term {
-                    format!("node {node} has it on disk: entry {index} of group {group} in term {term}")
+                    format!("node {} has it on disk: entry {index} of group {group} in term {term}", node_id(*node))
                 } else {
                     format!(
-                        "node {node} writes another entry {index} of group {group}, of term {written}, not of {term}"
+                        "node {} writes another entry {index} of group {group}, of term {written}, not of {term}",
+                        node_id(*node)
                     )
                 }
             };
@@ -126,20 +128,27 @@ fn describe_event(
                 };
                 surviving.iter().any(|entry| is_in_message(&entry))
             });
-            if has_entry { one(format!("node {to} gets it from node {from}")) } else { Vec::new() }
+            if has_entry {
+                one(format!("node {} gets it from node {}", node_id(*to), node_id(*from)))
+            } else {
+                Vec::new()
+            }
         }
         Event::Replica { node, replica: Replica { group, term, is_leader, commit, applied, .. } } => {
             let mut texts = Vec::new();
             for (_, index, of) in surviving.iter().filter(|entry| entry.0 == *group) {
                 if commit >= index && term >= of {
-                    texts.push(format!("node {node} knows that entry {index} of group {group} is committed"));
+                    texts.push(format!(
+                        "node {} knows that entry {index} of group {group} is committed",
+                        node_id(*node)
+                    ));
                 }
                 if applied >= index && term >= of {
-                    texts.push(format!("node {node} has applied entry {index} of group {group}"));
+                    texts.push(format!("node {} has applied entry {index} of group {group}", node_id(*node)));
                 }
             }
             if *is_leader && groups.contains(group) {
-                texts.push(format!("{CONTEXT}node {node} leads group {group} in term {term}"));
+                texts.push(format!("{CONTEXT}node {} leads group {group} in term {term}", node_id(*node)));
             }
             texts
         }

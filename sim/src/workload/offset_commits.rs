@@ -32,6 +32,7 @@ use crate::{
     },
     rng::Rng,
     time::Span,
+    world::node::node_id,
 };
 
 /// The protocol's value for "no committed offset".
@@ -163,7 +164,11 @@ impl OffsetCommitsClient {
         if offset == *committed || unknown.contains(&offset) || self.may_expire && offset == NONE {
             return Ok(());
         }
-        Err(format!("node {node} says that {offset} is committed, but {committed} is, or one of {unknown:?}").into())
+        Err(format!(
+            "node {} says that {offset} is committed, but {committed} is, or one of {unknown:?}",
+            node_id(node)
+        )
+        .into())
     }
 
     /// The topic's id and the version to use. Version 10 needs the id, which only newer Metadata versions return.

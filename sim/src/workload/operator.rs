@@ -26,7 +26,7 @@ use super::raw::{
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
     history::History,
-    plan::{Operation, PartitionChoice, Plan},
+    plan::{Fault, Operation, PartitionChoice, Plan},
     rng::Rng,
     time::{Instant, Span},
     world::node::node_id,
@@ -138,7 +138,8 @@ impl Operator {
 
     fn send_intent(&mut self, now: Instant, history: &mut History) {
         let (node, Intent { nodes, wanted, lowers_replicas, successor, .. }) = (self.node(), &self.intents[0]);
-        history.note(|| format!("operator: asks node {node} to make nodes {nodes:?} {}", wanted.name()));
+        history
+            .note(|| format!("operator: asks node {} to make nodes {:?} {}", node_id(node), ids(nodes), wanted.name()));
         let request = AlterNodesRequest {
             node_ids: ids(nodes),
             intent: Str::from_static(wanted.name()),
@@ -171,7 +172,7 @@ impl Operator {
             Operation::Reassign { of, nodes } => (of, Some(ids(nodes))),
             Operation::Cancel { of } => (of, None),
             Operation::Finalize => {
-                history.note(|| format!("operator: asks node {node} to finalize the feature level"));
+                history.note(|| format!("operator: asks node {} to finalize the feature level", node_id(node)));
                 let (feature, max_version_level) = (Str::from_static(KAURI_VERSION), FeatureLevel::ARTIFICIAL.0.into());
                 let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
                 let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
@@ -181,7 +182,10 @@ impl Operator {
             _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, RequestKind::Unpin),
         };
         let Some((name, partition_index)) = self.choose(of) else { return };
-        history.note(|| format!("operator: asks node {node} for {operation}, which is {name}-{partition_index}"));
+        history.note(|| {
+            let entry = Fault::Operator(operation.clone());
+            format!("operator: asks node {} for {entry}, which is {name}-{partition_index}", node_id(node))
+        });
         let topic = ReassignableTopic { name, partitions: vec![ReassignablePartition { partition_index, replicas }] };
         let request = AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() };
         let version = version(&mut self.kafka.rng, AlterPartitionReassignmentsRequest::API);
@@ -320,6 +324,7 @@ impl Client for Operator {
     }
 
     fn waits_for(&self, _history: &History) -> String {
-        format!("the operator could not set {:?}; the last error was {:?}", self.intents.front(), self.last_error)
+        let intent = self.intents.front().map(|intent| (ids(&intent.nodes), intent.wanted));
+        format!("the operator could not set {intent:?}; the last error was {:?}", self.last_error)
     }
 }

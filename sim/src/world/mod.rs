@@ -58,6 +58,8 @@ use crate::{
     },
 };
 
+pub use node::node_id;
+
 /// The interval between checks that committed entries are durable.
 const AUDIT: Span = Span::seconds(10);
 

@@ -282,8 +282,10 @@ const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 /// The number of partitions of each coordinator topic.
 pub(crate) const COORDINATOR_PARTITIONS: i32 = 2;
 
-/// The id of the node at `index`. Ids start at 1, to expose an id that was left at its default of zero.
-pub(crate) fn node_id(index: usize) -> NodeId {
+/// The id of the node at `index`. Every text that a user reads names a node by its id.
+///
+/// Ids start at 1, to expose an id that was left at its default of zero.
+pub fn node_id(index: usize) -> NodeId {
     NodeId(i32::try_from(index + 1).expect("the node count fits into u32"))
 }
 

@@ -50,7 +50,7 @@ impl<C: Core> World<C> {
         let start = self.nodes[node].starts;
         self.trace.event(now, Kind::Process, || trace::Event::Started { node, start });
         self.digest.numbers([1, node as u64, u64::from(start)]);
-        let logger = self.logger.new(slog::o!("node_index" => node, "start" => start));
+        let logger = self.logger.new(slog::o!("node" => node_id(node).0, "start" => start));
         let logger = self.inside.no_false_alarm.listen(node, logger);
         self.nodes[node].start(C::start(configuration, logger), now);
         self.inside.node_started(node);
@@ -120,7 +120,7 @@ impl<C: Core> World<C> {
         match panic::catch(|| job.run()) {
             Ok(input) => self.input(index, input),
             Err(message) => {
-                self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")))?;
+                self.on_unexpected_exit(index, Failure::new("panic", format!("node {}: {message}", node_id(index))))?;
             }
         }
         Ok(())
@@ -183,7 +183,8 @@ impl<C: Core> World<C> {
             Ok(deadline) => process.deadline = deadline,
             Err(message) => {
                 self.effects = Effects::default();
-                return self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")));
+                return self
+                    .on_unexpected_exit(index, Failure::new("panic", format!("node {}: {message}", node_id(index))));
             }
         }
         let (left, deadline, points) = (process.inbox.len(), process.deadline, coverage::take_recent());
@@ -315,7 +316,7 @@ impl<C: Core> World<C> {
             let peer = peer.expect("nodes dial the addresses they were configured with");
             // TLS requires the certificate of the named node. Only a node that joins may accept any.
             if dial.node.map_or(self.nodes[index].configuration.join.is_empty(), |named| named != node_id(peer)) {
-                let explanation = format!("node {index} expects {:?} at {}", dial.node, dial.address);
+                let explanation = format!("node {id} expects {:?} at {}", dial.node, dial.address, id = node_id(index));
                 self.plan.checks.inside(Err(Failure::new("dials_name_their_node", explanation).at(now)))?;
             }
             let socket = self.network.dial(Site(index), Site(peer), Port::Peers, &mut self.schedule);
@@ -419,7 +420,7 @@ impl<C: Core> World<C> {
             | Exit::Removed(_)
             | Exit::Restart(_) => self.on_unexpected_exit(
                 index,
-                Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")),
+                Failure::new("unexpected_exit", format!("node {} ended by itself: {exit}", node_id(index))),
             ),
         }
     }

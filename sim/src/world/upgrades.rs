@@ -19,7 +19,7 @@ use crate::{
     fault::effect::FaultEffect,
     plan::Operation,
     time::{Instant, Span},
-    world::{World, core::Core},
+    world::{World, core::Core, node::node_id},
 };
 
 /// The time to install the new build on a node that exited because its build was too old.
@@ -101,8 +101,11 @@ impl<C: Core> World<C> {
         machine.saved_level =
             identity.and_then(|bytes| Identity::decode(&bytes).ok()).map(|it| it.level).unwrap_or_default();
         if machine.saved_level < machine.level {
-            let explanation =
-                format!("node {index} writes at level {}, which its identity file does not name", machine.level);
+            let explanation = format!(
+                "node {id} writes at level {}, which its identity file does not name",
+                machine.level,
+                id = node_id(index)
+            );
             return Err(Failure::new("level_saved_first", explanation).at(self.now()));
         }
         Ok(())

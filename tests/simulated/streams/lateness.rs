@@ -79,9 +79,9 @@ impl Faults {
         let hang = start..random_duration(start + SECOND * 15..DURATION);
         match self {
             Self::None => simulation.without_random_faults(),
-            Self::HungBroker => simulation.without_random_faults().hang_broker(random(BROKERS), hang),
+            Self::HungBroker => simulation.without_random_faults().hang_broker(1 + random(BROKERS), hang),
             Self::Random => simulation,
-            Self::HungBrokerAndRandom => simulation.hang_broker(random(BROKERS), hang),
+            Self::HungBrokerAndRandom => simulation.hang_broker(1 + random(BROKERS), hang),
         }
     }
 }

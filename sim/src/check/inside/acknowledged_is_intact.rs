@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex, ReplicaId};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// A replica's acknowledgement of its log up to and including `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +56,8 @@ impl AcknowledgedIsIntact {
                 .any(|view| (view.group, view.replica, view.faulty) == (*group, *replica, Some(*lost)));
             if lost_by == replica && is_still_lost && index >= lost {
                 let explanation = format!(
-                    "replica {replica} of group {group} on node {node} acknowledges entry {index}, and has lost {lost}"
+                    "replica {replica} of group {group} on node {} acknowledges entry {index}, and has lost {lost}",
+                    node_id(node)
                 );
                 return Err(Failure::new("acknowledged_is_intact", explanation));
             }
@@ -79,7 +83,7 @@ mod tests {
         assert_eq!(check.check(0, &acknowledged(10), &lost), Ok(()));
         for index in [11, 12] {
             let failure = check.check(0, &acknowledged(index), &lost).unwrap_err();
-            let expected = format!("replica 1 of group 7 on node 0 acknowledges entry {index}, and has lost 11");
+            let expected = format!("replica 1 of group 7 on node 1 acknowledges entry {index}, and has lost 11");
             assert_eq!(failure.explanation, expected);
         }
     }

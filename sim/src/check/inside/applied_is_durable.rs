@@ -5,7 +5,7 @@
 
 use kauri_core::ids::{GroupId, LogIndex};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, world::node::node_id};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
@@ -22,8 +22,10 @@ pub fn check(found: impl IntoIterator<Item = Durability>) -> Result<(), Failure>
         let is_behind = applied > LogIndex::TRUNCATED_AT_CREATION && durable.is_none_or(|durable| durable < applied);
         if is_behind {
             let durable = durable.map_or("nothing of it".into(), |durable| format!("what it did up to {durable}"));
-            let explanation =
-                format!("node {node} has applied entry {applied} of group {group}, and its disk holds {durable}");
+            let explanation = format!(
+                "node {} has applied entry {applied} of group {group}, and its disk holds {durable}",
+                node_id(node)
+            );
             return Err(Failure::new("applied_is_durable", explanation));
         }
     }
@@ -46,9 +48,9 @@ mod tests {
         let failure = check([found(9, Some(9)), found(10, Some(9))]).unwrap_err();
         assert_eq!(
             failure.explanation,
-            "node 2 has applied entry 10 of group 4, and its disk holds what it did up to 9"
+            "node 3 has applied entry 10 of group 4, and its disk holds what it did up to 9"
         );
         let failure = check([found(10, None)]).unwrap_err();
-        assert_eq!(failure.explanation, "node 2 has applied entry 10 of group 4, and its disk holds nothing of it");
+        assert_eq!(failure.explanation, "node 3 has applied entry 10 of group 4, and its disk holds nothing of it");
     }
 }

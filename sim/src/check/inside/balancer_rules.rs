@@ -176,7 +176,7 @@ impl Case<'_> {
             let bytes: u64 =
                 self.image.partitions().filter(is_new).filter(comes).map(|it| self.facts.bytes_of(it)).sum();
             if bytes > free_bytes {
-                return Err(format!("node id {node} has {free_bytes} bytes free, and gets {bytes}"));
+                return Err(format!("node {node} has {free_bytes} bytes free, and gets {bytes}"));
             }
         }
         Ok(())
@@ -246,7 +246,7 @@ impl Case<'_> {
                 let others = nodes[1..].iter().map(|node| after(*node)).max().unwrap_or_default();
                 if before(leader) > limit && 10 * shed > before(leader) && others + shed <= before(leader) {
                     return Err(format!(
-                        "the traffic is {now:?}, and node id {follower} could lead group {}",
+                        "the traffic is {now:?}, and node {follower} could lead group {}",
                         partition.group
                     ));
                 }

@@ -2,7 +2,10 @@
 
 use kauri_core::{limits, resources::Resources};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// The sum of a node's memory budgets.
 const BUFFERED_BYTES_MAX: usize = Resources::REFERENCE.entry_cache_bytes
@@ -19,8 +22,11 @@ impl BoundedMemory {
         if view.buffered_bytes <= BUFFERED_BYTES_MAX {
             return Ok(());
         }
-        let explanation =
-            format!("node {node} holds {} bytes, and {BUFFERED_BYTES_MAX} are allowed", view.buffered_bytes);
+        let explanation = format!(
+            "node {node} holds {} bytes, and {BUFFERED_BYTES_MAX} are allowed",
+            view.buffered_bytes,
+            node = node_id(node)
+        );
         Err(Failure::new("bounded_memory", explanation))
     }
 }

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, ReplicaId, Term};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 #[derive(Debug, Default)]
 pub struct ElectionSafety {
-    leaders: BTreeMap<(GroupId, Term), ReplicaId>,
+    /// Each leader, and its node.
+    leaders: BTreeMap<(GroupId, Term), (ReplicaId, usize)>,
 }
 
 impl ElectionSafety {
@@ -18,13 +22,16 @@ impl ElectionSafety {
         groups.chunk_by(PartialEq::eq).map(|terms| (terms[0], terms.len())).max_by_key(|(_, terms)| *terms)
     }
 
-    pub fn observe(&mut self, _node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in view.groups.iter().filter(|group| group.is_leader) {
-            let leader = *self.leaders.entry((group.group, group.term)).or_insert(group.replica);
+            let (leader, leader_node) = *self.leaders.entry((group.group, group.term)).or_insert((group.replica, node));
             if leader != group.replica {
                 let explanation = format!(
-                    "group {} has the leaders {leader} and {} in term {}",
-                    group.group, group.replica, group.term
+                    "group {} has leaders on node {} and on node {} in term {}",
+                    group.group,
+                    node_id(leader_node),
+                    node_id(node),
+                    group.term
                 );
                 return Err(Failure::new("election_safety", explanation));
             }
@@ -45,7 +52,8 @@ mod tests {
         assert_eq!(check.observe(0, &node(leader)), Ok(()));
         assert_eq!(check.observe(0, &node(leader)), Ok(()));
         let other = GroupView { replica: ReplicaId(2), ..leader };
-        assert!(check.observe(1, &node(other)).is_err());
+        let failure = check.observe(2, &node(other)).unwrap_err();
+        assert!(failure.explanation.contains("leaders on node 1 and on node 3"), "{failure}");
     }
 
     #[test]

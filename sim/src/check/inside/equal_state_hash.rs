@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// State hashes kept per group. Replicas that are further apart are compared once they have caught up.
 const REMEMBERED: usize = 256;
@@ -25,7 +28,10 @@ impl EqualStateHash {
             if first != hash {
                 let explanation = format!(
                     "at index {} of group {} the state is {first:016x} on node {at} and {hash:016x} on node {node}",
-                    group.applied, group.group
+                    group.applied,
+                    group.group,
+                    at = node_id(at),
+                    node = node_id(node)
                 );
                 return Err(Failure::new("equal_state_hash", explanation));
             }

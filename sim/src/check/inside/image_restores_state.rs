@@ -11,7 +11,7 @@ use kauri_core::{
     status::MachineState,
 };
 
-use crate::failure::Failure;
+use crate::{failure::Failure, world::node::node_id};
 
 pub fn check(node: usize, states: &[(GroupId, MachineState<'_>)]) -> Result<(), Failure> {
     for (group, state) in states {
@@ -24,7 +24,7 @@ pub fn check(node: usize, states: &[(GroupId, MachineState<'_>)]) -> Result<(), 
             }
         };
         if let Some(difference) = difference {
-            let explanation = format!("the image of group {group} on node {node} {difference}");
+            let explanation = format!("the image of group {group} on node {} {difference}", node_id(node));
             return Err(Failure::new("image_restores_state", explanation));
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex, Term};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, world::node::node_id};
 
 /// The identity and checksum of an entry in a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,9 @@ pub fn check(entries: impl IntoIterator<Item = LoggedEntry>) -> Result<(), Failu
         if first.crc != crc {
             let explanation = format!(
                 "entry {index} of term {term} of group {group} is {:08x} on node {} and {crc:08x} on node {node}",
-                first.crc, first.node
+                first.crc,
+                node_id(first.node),
+                node = node_id(node)
             );
             return Err(Failure::new("log_matching", explanation));
         }
@@ -52,7 +54,8 @@ mod tests {
     fn different_entries_with_the_same_index_and_term_are_caught() {
         for node in [0, 1] {
             let failure = check([named(0, 7, 2, 1), named(node, 7, 2, 9)]).unwrap_err();
-            let expected = format!("entry 7 of term 2 of group 4 is 00000001 on node 0 and 00000009 on node {node}");
+            let expected =
+                format!("entry 7 of term 2 of group 4 is 00000001 on node 1 and 00000009 on node {}", node + 1);
             assert_eq!(failure.explanation, expected);
         }
     }

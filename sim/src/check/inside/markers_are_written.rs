@@ -10,7 +10,7 @@ use kauri_core::status::AwaitedMarker;
 use crate::{
     failure::Failure,
     time::{Instant, Span},
-    world::core::NodeView,
+    world::{core::NodeView, node::node_id},
 };
 
 /// The longest that a marker may stay pending. A coordinator retries it every half second.
@@ -40,7 +40,8 @@ impl MarkersAreWritten {
         let explanation = format!(
             "node {node} has decided transaction {number} of producer {} and leads group {group}, which can write and \
              has no marker after {WAIT_MAX}",
-            producer.0
+            producer.0,
+            node = node_id(node)
         );
         Err(Failure::new("markers_are_written", explanation))
     }

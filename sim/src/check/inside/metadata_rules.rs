@@ -167,7 +167,7 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
     let is_new = |node: &&NodeId| !voters.contains(node);
     let is_beside = |node: NodeId| chosen.iter().any(|it| *it != node && hosts(&image, &[*it, node]) == 1);
     if let Some(node) = chosen.iter().filter(is_new).find(|node| is_beside(**node)) {
-        return Err(format!("{chosen:?} vote, and the new node id {node} shares its host with another one"));
+        return Err(format!("{chosen:?} vote, and the new node {node} shares its host with another one"));
     }
     // The flaws of a node, the gravest first.
     let defects = |node: &Node| {
@@ -184,7 +184,7 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
     match not_chosen.find(is_better) {
         None => Ok(()),
         Some(Node { id, .. }) => Err(format!(
-            "with {dead} dead and {in_maintenance} in maintenance, {chosen:?} vote, and node id {id} does not"
+            "with {dead} dead and {in_maintenance} in maintenance, {chosen:?} vote, and node {id} does not"
         )),
     }
 }

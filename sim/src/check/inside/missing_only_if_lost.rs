@@ -1,14 +1,21 @@
 //! A starting node finds every segment that its durable state refers to, unless its disk is damaged. A file may be
 //! deleted only after the last reference to it is durably gone.
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// `is_damaged`: the node's disk may have lost data since it was last empty.
 pub fn observe(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
     if is_damaged || view.missing_segments == 0 {
         return Ok(());
     }
-    let explanation = format!("node {node} misses {} segments, and its disk lost nothing", view.missing_segments);
+    let explanation = format!(
+        "node {node} misses {} segments, and its disk lost nothing",
+        view.missing_segments,
+        node = node_id(node)
+    );
     Err(Failure::new("missing_only_if_lost", explanation))
 }
 

@@ -26,7 +26,10 @@ use kauri_core::{
 };
 
 use super::metadata_rules::hosts;
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// Checks replica moves against the newest metadata image and memberships.
 #[derive(Debug, Default)]
@@ -174,7 +177,8 @@ impl Moves {
             let votes = self.membership(group).is_some_and(|(_, membership)| membership.is_voter(replica));
             if votes || partition.all_replicas().any(|named| named.id == replica) {
                 let why = if votes { "votes" } else { "the metadata still names" };
-                let explanation = format!("node {node} has deleted replica {replica} of group {group}, which {why}");
+                let explanation =
+                    format!("node {} has deleted replica {replica} of group {group}, which {why}", node_id(node));
                 return Err(Failure::new("deleted_only_if_retired", explanation));
             }
         }
@@ -188,7 +192,7 @@ fn one_voter_per_host(image: &MetadataImage, group: GroupId, old: &[NodeId], new
     match new.iter().filter(|node| !old.contains(node)).find(is_beside) {
         None => Ok(()),
         Some(node) => {
-            let explanation = format!("group {group} goes from {old:?} to {new:?}, and node id {node} shares its host");
+            let explanation = format!("group {group} goes from {old:?} to {new:?}, and node {node} shares its host");
             Err(Failure::new("one_voter_per_host", explanation))
         }
     }
@@ -202,8 +206,7 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
     match nodes.find(|node| !had_replica(*node) && !is_active(old, *node) && !is_active(new, *node)) {
         None => Ok(()),
         Some(node) => {
-            let explanation =
-                format!("group {} moves to the node with id {node}, which is not active", partition.group);
+            let explanation = format!("group {} moves to node {node}, which is not active", partition.group);
             Err(Failure::new("moves_to_active_nodes", explanation))
         }
     }
@@ -218,7 +221,7 @@ fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure>
     match changes.find(|(_, from, to)| matches!((from, to), (Cordoned | Leaving, Maintenance) | (Leaving, Cordoned))) {
         None => Ok(()),
         Some((node, from, to)) => {
-            let explanation = format!("the intent of the node with id {node} goes from {from:?} to {to:?}");
+            let explanation = format!("the intent of node {node} goes from {from:?} to {to:?}");
             Err(Failure::new("intents_last", explanation))
         }
     }
@@ -284,7 +287,6 @@ fn planned_within_disk(
     if planned == 0 || incoming + planned <= free {
         return Ok(());
     }
-    let explanation =
-        format!("the node with id {node} has {free} bytes free and {incoming} on their way, and gets {planned} more");
+    let explanation = format!("node {node} has {free} bytes free and {incoming} on their way, and gets {planned} more");
     Err(Failure::new("planned_within_disk", explanation))
 }

@@ -10,7 +10,7 @@ use std::{
 use kauri_core::coverage::Rare;
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record};
 
-use crate::{failure::Failure, plan::Plan};
+use crate::{failure::Failure, plan::Plan, world::node::node_id};
 
 /// What must have happened before a node raises an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +80,7 @@ impl NoFalseAlarm {
         };
         let alarms = self.alarms.lock().expect("no holder of this lock panics");
         alarms.iter().find(|((node, cause), _)| !is_explained(*node, *cause)).map_or(Ok(()), |((node, _), alarm)| {
-            Err(Failure::new("no_false_alarm", format!("no fault explains that node {node} logs: {alarm}")))
+            Err(Failure::new("no_false_alarm", format!("no fault explains that node {} logs: {alarm}", node_id(*node))))
         })
     }
 }

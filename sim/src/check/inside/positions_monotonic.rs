@@ -6,7 +6,10 @@ use kauri_core::ids::GroupId;
 
 use crate::{
     failure::Failure,
-    world::core::{GroupView, NodeView},
+    world::{
+        core::{GroupView, NodeView},
+        node::node_id,
+    },
 };
 
 #[derive(Debug)]
@@ -26,7 +29,11 @@ impl PositionsMonotonic {
     pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in &view.groups {
             let failure = |what: &str, before: &dyn std::fmt::Display, now: &dyn std::fmt::Display| {
-                let explanation = format!("{what} of group {} on node {node} went from {before} to {now}", group.group);
+                let explanation = format!(
+                    "{what} of group {} on node {node} went from {before} to {now}",
+                    group.group,
+                    node = node_id(node)
+                );
                 Err(Failure::new("positions_monotonic", explanation))
             };
             if group.applied > group.commit {

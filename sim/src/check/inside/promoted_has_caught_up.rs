@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::ids::{GroupId, LogIndex, ReplicaId, Term};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// The state of a group's newest leader when no membership change was in progress.
 #[derive(Debug)]
@@ -31,7 +34,10 @@ impl PromotedHasCaughtUp {
             if group.last < needed && !is_damaged {
                 let explanation = format!(
                     "replica {} of group {} on node {node} votes and its log ends at {}; {needed} was applied before",
-                    group.replica, group.group, group.last
+                    group.replica,
+                    group.group,
+                    group.last,
+                    node = node_id(node)
                 );
                 return Err(Failure::new("promoted_has_caught_up", explanation));
             }
@@ -91,7 +97,7 @@ mod tests {
         let failure = check.observe(2, &promoted(5), false).unwrap_err();
         assert_eq!(
             failure.explanation,
-            "replica 9 of group 7 on node 2 votes and its log ends at 5; 10 was applied before"
+            "replica 9 of group 7 on node 3 votes and its log ends at 5; 10 was applied before"
         );
     }
 

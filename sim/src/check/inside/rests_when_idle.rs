@@ -5,6 +5,7 @@
 use crate::{
     failure::Failure,
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 /// The limit of turns without inputs or effects per [`PERIOD`]. Periodic tasks need only a few dozen.
@@ -37,7 +38,7 @@ impl RestsWhenIdle {
         if period.idle_turns <= IDLE_TURNS_MAX {
             return Ok(());
         }
-        let explanation = format!("node {node} had {IDLE_TURNS_MAX} turns for nothing within a second");
+        let explanation = format!("node {} had {IDLE_TURNS_MAX} turns for nothing within a second", node_id(node));
         Err(Failure::new("rests_when_idle", explanation))
     }
 }

@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 
 use kauri_core::ids::{GroupId, LogIndex, Term};
 
-use crate::{failure::Failure, world::core::NodeView};
+use crate::{
+    failure::Failure,
+    world::{core::NodeView, node::node_id},
+};
 
 /// The highest commit indexes of a group seen on any node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,7 +41,11 @@ impl ServingHasApplied {
             if group.serves && group.term == known.term && group.applied < known.before {
                 let explanation = format!(
                     "node {node} serves group {} in term {}, and has applied {} of {} entries that were committed before",
-                    group.group, group.term, group.applied, known.before
+                    group.group,
+                    group.term,
+                    group.applied,
+                    known.before,
+                    node = node_id(node)
                 );
                 return Err(Failure::new("serving_has_applied", explanation));
             }

@@ -24,7 +24,7 @@ use crate::{
     failure::Failure,
     plan::{Fault, Plan},
     time::{Instant, Span},
-    world::core::Core,
+    world::{core::Core, node::node_id},
 };
 
 pub const DELETED_TOPIC_RETENTION: Span = Span::seconds(6);
@@ -47,7 +47,7 @@ impl TierKeepsRecords {
         match action {
             StoreAction::Put { name, .. } if name.ends_with(Description::SUFFIX) => {
                 if core.image().is_some_and(|image| image.level() < FeatureLevel::SECOND) {
-                    return fail(format!("node {node} writes {name} at feature level 1"));
+                    return fail(format!("node {} writes {name} at feature level 1", node_id(node)));
                 }
             }
             StoreAction::Put { name, slices } => {
@@ -56,13 +56,16 @@ impl TierKeepsRecords {
                 }
                 let content = slices.iter().fold(0, |sum, slice| crc::append(sum, slice));
                 if self.contents.insert(name.clone(), content).is_some_and(|before| before != content) {
-                    return fail(format!("node {node} gives {name} other content"));
+                    return fail(format!("node {} gives {name} other content", node_id(node)));
                 }
             }
             StoreAction::Delete { name } => {
                 let states = partitions(core);
                 if !core.image().is_some_and(|image| is_deletable(image, &states, name)) {
-                    return fail(format!("node {node} deletes {name}, which it does not know to be obsolete"));
+                    return fail(format!(
+                        "node {} deletes {name}, which it does not know to be obsolete",
+                        node_id(node)
+                    ));
                 }
                 self.released.insert(name.clone());
             }
@@ -113,7 +116,10 @@ impl TierKeepsRecords {
                 let name = format!("{}/{}", tier.directory(group, topic.id), row.name());
                 match objects.get(&name) {
                     _ if !self.acknowledged.contains(&name) => {
-                        return fail(format!("node {node} has a row for {name}, whose upload has not succeeded"));
+                        return fail(format!(
+                            "node {} has a row for {name}, whose upload has not succeeded",
+                            node_id(node)
+                        ));
                     }
                     Some(page) if row.is_page() => rows.extend(row.children(page).into_iter().flatten().rev()),
                     None if row.end <= local_start && !self.released.contains(&name) => {}
@@ -123,7 +129,8 @@ impl TierKeepsRecords {
             }
             if covered < local_start {
                 return fail(format!(
-                    "node {node} has dropped offset {covered} of group {group}, and no object holds it"
+                    "node {} has dropped offset {covered} of group {group}, and no object holds it",
+                    node_id(node)
                 ));
             }
         }

@@ -44,7 +44,10 @@ use crate::{
     check::inside::log_matching::LoggedEntry,
     plan::{DiskBudget, Plan},
     rng::Rng,
-    world::disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
+    world::{
+        disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
+        node::node_id,
+    },
 };
 
 /// The header size of a WAL write, from the format reference.
@@ -562,7 +565,7 @@ impl DamageBudget {
                 Ok(())
             }
             DamageImpact::Undetectable(reason) if !self.budget.over => {
-                Err(OverBudget { groups: BTreeSet::new(), reason: format!("node {node}: {reason}") })
+                Err(OverBudget { groups: BTreeSet::new(), reason: format!("node {}: {reason}", node_id(node)) })
             }
             DamageImpact::Undetectable(reason) | DamageImpact::Node(reason) => {
                 self.charge_node(durable_bytes, node, reason)
@@ -662,7 +665,11 @@ impl DamageBudget {
             let left = holders.iter().filter(|holder| !is_lost(**holder)).count();
             if left * 2 <= holders.len() {
                 groups.insert(group);
-                why = format!("node {node}: {reason}, and {left} of {} replicas are left", holders.len());
+                why = format!(
+                    "node {node}: {reason}, and {left} of {} replicas are left",
+                    holders.len(),
+                    node = node_id(node)
+                );
             }
         }
         if let Some(last) = self.last_copies(durable_bytes, node, reason) {
@@ -672,7 +679,11 @@ impl DamageBudget {
         let hosts = self.lost_nodes.iter().chain([&node]).map(|node| self.hosts.get(*node).unwrap_or(node));
         let count = hosts.collect::<BTreeSet<_>>().len();
         if count > self.budget.disks as usize && groups.is_empty() && !self.budget.over {
-            why = format!("node {node}: {reason}, and it would be number {count} of {}", self.budget.disks);
+            why = format!(
+                "node {node}: {reason}, and it would be number {count} of {}",
+                self.budget.disks,
+                node = node_id(node)
+            );
             return Some(OverBudget { groups, reason: why });
         }
         (!groups.is_empty()).then_some(OverBudget { groups, reason: why })
@@ -690,7 +701,7 @@ impl DamageBudget {
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);
             if *damaged != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
                 groups.insert(piece.group());
-                why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
+                why = format!("node {}: {reason}, and it has the last intact copy of {piece}", node_id(node));
             }
         }
         (!groups.is_empty()).then_some(OverBudget { groups, reason: why })

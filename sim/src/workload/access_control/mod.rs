@@ -180,12 +180,16 @@ impl AccessControlClient {
                     self.model.begin(&change);
                     change
                 });
-                history.note(|| format!("access_control: asks node {} for {change:?}", connection.node));
+                history.note(|| format!("access_control: asks node {} for {change:?}", node_id(connection.node)));
                 connection.change(now, change);
             }
             Outcome::LoggedIn => {
                 history.note(|| {
-                    format!("access_control: {} has logged in at node {}", connection.login.user, connection.node)
+                    format!(
+                        "access_control: {} has logged in at node {}",
+                        connection.login.user,
+                        node_id(connection.node)
+                    )
                 });
                 connection.probe_at = Some(now);
             }
@@ -277,7 +281,10 @@ impl Client for AccessControlClient {
             Err(error) => {
                 let (Login { user, mechanism, .. }, node) = (&connection.login, connection.node);
                 let (mechanism, at) = (mechanism.name(), now.since(Instant::default()));
-                history.breach(format!("access_control: {user} with {mechanism} at node {node}, after {at}: {error}"));
+                history.breach(format!(
+                    "access_control: {user} with {mechanism} at node {}, after {at}: {error}",
+                    node_id(node)
+                ));
                 self.close(now, socket);
             }
         }

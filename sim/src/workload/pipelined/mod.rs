@@ -53,6 +53,7 @@ use crate::{
     },
     rng::{Chance, Rng},
     time::{Instant, Span},
+    world::node::node_id,
 };
 
 /// The time that a joining node needs to create its replicas, and a removed one to exit.
@@ -317,7 +318,11 @@ impl PipelinedProducer {
                 let (index, request) = request(self.topics.name(partition), batch, identity, self.value_bytes);
                 history.note(|| {
                     let (name, (first, _)) = (&self.name, attempt.sequences);
-                    format!("{name}: epoch {} sequence {first} of {index} ({partition}) to node {node}", attempt.epoch)
+                    format!(
+                        "{name}: epoch {} sequence {first} of {index} ({partition}) to node {node}",
+                        attempt.epoch,
+                        node = node_id(node)
+                    )
                 });
                 *self.in_flight.entry(node).or_default() += 1;
                 self.wire.request(now, node, &request, self.produce_version, RequestKind::Batch(attempt));
@@ -824,8 +829,9 @@ impl Client for PipelinedProducer {
             return format!("{name}: {blocked}");
         }
         let oldest = self.library.oldest().map(|(partition, created)| {
-            let ((topic, index), leader) = (self.topics.name(partition), self.topics.leader(partition));
-            format!("{topic}-{index} ({partition}) with a batch since {created}, whose leader is {leader:?}")
+            let (topic, index) = self.topics.name(partition);
+            let leader = self.topics.leader(partition).map(|it| (it.node.map(node_id), it.epoch));
+            format!("{topic}-{index} ({partition}) with a batch since {created}, whose leader and epoch are {leader:?}")
         });
         let (changes, error) = (self.changes.waits_for(), self.last_error);
         format!("{name} is {phase:?} and waits for {oldest:?}; the last error was {error:?}; of its topics, {changes}")

@@ -34,6 +34,7 @@ use crate::{
         },
         writes_missing_records,
     },
+    world::node::node_id,
 };
 
 /// The maximum number of unacknowledged batches per partition.
@@ -214,7 +215,7 @@ impl Writer {
         batch.in_flight = true;
         history.note(|| {
             let (name, sequence) = (&self.kafka.name, batch.base_sequence);
-            format!("{name}: sequence {sequence} of {partition} to node {}", leader.node)
+            format!("{name}: sequence {sequence} of {partition} to node {}", node_id(leader.node))
         });
         let (bytes, base_sequence) = (batch.bytes.clone(), batch.base_sequence);
         self.produce(now, leader.node, partition, bytes, RequestKind::Batch { partition, base_sequence });
@@ -446,10 +447,11 @@ impl Client for Writer {
     }
 
     fn waits_for(&self, _history: &History) -> String {
-        let leader = self.waiting().map(|partition| (partition, self.kafka.leader(partition)));
+        let leader_of = |partition| self.kafka.leader(partition).map(|it| (node_id(it.node), it.epoch));
+        let leader = self.waiting().map(|partition| (partition, leader_of(partition)));
         match leader {
             Some((partition, leader)) => format!(
-                "{} (process {}) waits for {partition}, whose leader is {leader:?}; the last error was {:?}",
+                "{} (process {}) waits for {partition}, whose leader and epoch are {leader:?}; the last error was {:?}",
                 self.kafka.name,
                 self.id(),
                 self.last_error

@@ -35,7 +35,7 @@ const CHAOS: Span = Span::milliseconds(2_200);
 
 fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {
     let text = format!(
-        "seed {seed}\nchaos {CHAOS}\nheal 20s\n\
+        "format 2\nseed {seed}\nchaos {CHAOS}\nheal 20s\n\
          configuration wal_file_bytes=65536 wal_budget_bytes=524288 checkpoint_interval=500ms segment_bytes=1048576\n\
          network delay=constant:50us loss=0 fragment=0 bytes_per_microsecond=125\n\
          sockets buffer_bytes=65536 give_up=2s..5s dial_timeout=1s\n\
@@ -78,7 +78,7 @@ fn crash_at_each(
     for count in 1.. {
         let sector = if count % 2 == 0 { 512 } else { 4_096 };
         let faults = format!(
-            "{before}at {from} aimed node=0 moment={moment} count={count} kind={kind} down=10ms within={within}\n"
+            "{before}at {from} aimed node=1 moment={moment} count={count} kind={kind} down=10ms within={within}\n"
         );
         let counted = run(&plan(u64::from(count), sector, mode, &faults));
         fault_effects.merge(&counted);
@@ -128,7 +128,7 @@ fn a_crash_at_every_operation_of_a_recovery_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     for mode in CRASH_MODES {
         // Crash while records are written, then again during recovery.
-        let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", mode.1);
+        let before = format!("at 1600ms crash nodes=1 kind={} down=5ms\n", mode.1);
         for moment in ["any-done", "any-begun"] {
             let boundaries = crash_at_each(moment, ("1601ms", "600ms"), mode, &before, &mut fault_effects);
             assert!(boundaries > 10, "{mode:?}: {boundaries}");

@@ -40,14 +40,14 @@ fn assert_between(measured: &Measured, name: &str, least: f64, most: f64) {
 fn an_unknown_word_is_refused_with_its_line_and_the_known_words() {
     for (line, unknown, known) in [
         ("prodcer of records", "prodcer", "producer, consumer"),
-        ("at 9s crush nodes=0", "crush", "bit-rot"),
-        ("at 9s pause node=0 fro=1s", "fro", "node, for"),
-        ("at 9s wipe node=0 dwon=1s", "dwon", "node, down"),
-        ("at 9s crash nodes=0 kind=hard down=1s", "kind=hard", "process, power"),
+        ("at 9s crush nodes=1", "crush", "bit-rot"),
+        ("at 9s pause node=1 fro=1s", "fro", "node, for"),
+        ("at 9s wipe node=1 dwon=1s", "dwon", "node, down"),
+        ("at 9s crash nodes=1 kind=hard down=1s", "kind=hard", "process, power"),
         ("at 9s pause node=boss for=1s", "boss", "leader:TOPIC-INDEX"),
         ("at 9s message type=vote action=drop within=1s", "type=vote", "MsgRequestVote"),
-        ("during 1s..9s 3/day reset a=0 b=1", "3/day", "N/min"),
-        ("at $when reset a=0 b=1", "when", "none"),
+        ("during 1s..9s 3/day reset a=1 b=2", "3/day", "N/min"),
+        ("at $when reset a=1 b=2", "when", "none"),
     ] {
         let text = text("", line);
         let error = Template::new(&text).and_then(|template| template.plan(0, None)).expect_err(line).to_string();
@@ -158,7 +158,7 @@ fn a_request_timeout_may_be_shorter_than_the_usual_wait_of_a_fetch() {
 
 #[test]
 fn a_run_that_ends_without_nodes_does_not_report_that_it_always_had_leaders() {
-    let plan = Plan { heal: Span::ZERO, ..plan("", "at 15s crash nodes=0,1,2 kind=power down=10s") };
+    let plan = Plan { heal: Span::ZERO, ..plan("", "at 15s crash nodes=1,2,3 kind=power down=10s") };
     assert_eq!(experiment::measure(&plan, Span::milliseconds(200)).value("leaderless_ms"), None);
 }
 

@@ -75,7 +75,7 @@ fn a_majority_finishes_promptly_without_the_other_nodes() {
         let plan = format!("{}{line}", include_str!("../../../../sim/scenarios/a-node-stays-down.plan"));
         cluster::record(&plan.parse().unwrap(), &[]).0.failure.map(|failure| failure.checker)
     };
-    assert_eq!(failure_with("at 29s stays-down node=1"), Some("progress_after_heal"));
-    assert_eq!(failure_with("at 6s cut ways=0>1,1>0,0>2,2>0,1>2,2>1 for=24s"), Some("calm"));
+    assert_eq!(failure_with("at 29s stays-down node=2"), Some("progress_after_heal"));
+    assert_eq!(failure_with("at 6s cut ways=1>2,2>1,1>3,3>1,2>3,3>2 for=24s"), Some("calm"));
     assert_eq!(failure_with("network delay=constant:30ms"), Some("calm"));
 }
