@@ -53,6 +53,7 @@ impl Outcome {
     /// Summarizes a finished run.
     pub fn of<C: Core>(world: &World<C>, failure: Option<Failure>, healed: bool) -> Self {
         let plan = &world.plan;
+        let planned = plan.faults.iter().enumerate().filter(|(entry, _)| !world.resolved_roles.is_derived(*entry));
         let (events, turns) = world.events();
         let mut outcome = Self {
             seed: plan.seed,
@@ -64,7 +65,11 @@ impl Outcome {
             failed: 0,
             unknown: 0,
             fault_effects: world.fault_effects().clone(),
-            idle: plan.faults.iter().filter(|timed| world.fault_effects().is_idle(&timed.fault)).cloned().collect(),
+            idle: planned
+                .map(|(_, timed)| timed)
+                .filter(|timed| world.fault_effects().is_idle(&timed.fault))
+                .cloned()
+                .collect(),
             healed,
             events,
             turns,

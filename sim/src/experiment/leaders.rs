@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use kauri_core::ids::{GroupId, Term};
 
 use crate::{
-    plan::Fault,
     report::trace::Event,
     time::{Instant, Span},
 };
@@ -55,7 +54,7 @@ impl Leaders {
                 led.for_each(|group| group.lose_leader(at));
             }
             // A fault with roles is counted as the faults that it resolves to.
-            Event::FaultBegan { ref fault, .. } => self.faults += usize::from(!matches!(fault, Fault::ByRole(_))),
+            Event::FaultBegan { ref injected, .. } => self.faults += injected.len(),
             _ => {}
         }
     }

@@ -9,7 +9,6 @@ use crate::{
     check::inside::no_false_alarm::Cause,
     fault::effect::FaultEffect,
     plan::{CrashKind, Fault},
-    report::trace::{self, Kind},
     rng::Chance,
     time::Span,
     world::{
@@ -31,7 +30,10 @@ fn poisoned(entry: usize) -> String {
 impl<C: Core> World<C> {
     pub(crate) fn fault_begins(&mut self, entry: usize) {
         let fault = self.plan.faults[entry].fault.clone();
-        self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultBegan { entry, fault: fault.clone() });
+        // A fault with roles is traced once, when its nodes are known.
+        if !matches!(fault, Fault::ByRole(_)) && !self.resolved_roles.is_derived(entry) {
+            self.trace_fault_began(entry, std::slice::from_ref(&fault));
+        }
         self.digest.numbers([4, entry as u64]);
         self.inside.no_false_alarm.injected(Cause::AnyFault);
         let lasting = match fault {
@@ -123,7 +125,7 @@ impl<C: Core> World<C> {
                 None
             }
             Fault::ByRole(by_role) => {
-                self.inject_by_role(&by_role);
+                self.inject_by_role(entry, &by_role);
                 None
             }
             Fault::Reset { a, b } => {
@@ -209,7 +211,7 @@ impl<C: Core> World<C> {
 
     pub(crate) fn fault_ends(&mut self, entry: usize) {
         let fault = self.plan.faults[entry].fault.clone();
-        self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultOver { entry, fault: fault.clone() });
+        self.trace_fault_over(entry);
         self.active_faults.remove(&entry);
         match fault {
             Fault::SlowNode { node, .. } => self.nodes[node].slow_factor = self.slowness_of_node(node),

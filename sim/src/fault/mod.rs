@@ -10,4 +10,4 @@ pub(crate) mod inject;
 mod intruder;
 pub(crate) mod message;
 pub(crate) mod restore;
-mod role;
+pub(crate) mod role;

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 
 use crate::{
     history::{History, Outcome, Read, Value},
-    plan::{Fault, Plan},
+    plan::Plan,
     report::{
         trace::{Event, Events, Kind, Trace},
         with_schema,
@@ -202,9 +202,8 @@ fn entries(history: &History, partitions: u32, faults: &Events, end: Instant) ->
 
     let mut entries = builder.entries;
     for (time, event) in faults {
-        if let Event::FaultBegan { fault, .. } = event
-            && !matches!(fault, Fault::ByRole(_))
-        {
+        let Event::FaultBegan { injected, .. } = event else { continue };
+        for fault in injected {
             let value = Data::Text(fault.to_string());
             entries.push(Entry { time: *time, process: None, kind: "info", function: fault.name(), value });
         }

@@ -18,7 +18,7 @@ use crate::{
     plan::{GroupName, Plan},
     report::{
         names::Names,
-        trace::{Event, Events, Kind, Replica, Trace, Traced},
+        trace::{Event, Events, Kind, Replica, Trace, Traced, describe_fault},
     },
     run::Outcome,
     time::{Instant, Span},
@@ -145,8 +145,10 @@ impl Lists<'_> {
     }
 
     fn add_cluster_event(&mut self, at: Instant, event: &Event) {
-        if let Event::FaultBegan { fault, .. } = event {
-            self.add_period("faults", (at, at + fault.lasting()), json!({ "text": fault.to_string() }));
+        if let Event::FaultBegan { fault, injected, .. } = event
+            && !injected.is_empty()
+        {
+            self.add_period("faults", (at, at + fault.lasting()), json!({ "text": describe_fault(fault, injected) }));
         }
         if !self.window.overlaps(at, at) {
             return;

@@ -62,13 +62,16 @@ pub enum Event {
         node: usize,
         why: String,
     },
+    /// `injected` is `fault` itself, or the faults that its roles resolved to: none if a role was vacant.
     FaultBegan {
         entry: usize,
         fault: Fault,
+        injected: Vec<Fault>,
     },
     FaultOver {
         entry: usize,
         fault: Fault,
+        injected: Vec<Fault>,
     },
     /// The chaos is over.
     Healed,
@@ -194,7 +197,9 @@ impl Event {
             | Self::Durable { node, .. } => *node == wanted,
             Self::Note { node, .. } => *node == Some(wanted),
             Self::FaultBegan { fault: Fault::Disaster { .. } | Fault::Restore { .. }, .. } => true,
-            Self::FaultBegan { fault, .. } | Self::FaultOver { fault, .. } => fault.sites().contains(&wanted),
+            Self::FaultBegan { injected, .. } | Self::FaultOver { injected, .. } => {
+                injected.iter().any(|fault| fault.sites().contains(&wanted))
+            }
             Self::Message { from, to, .. } => *from == wanted || *to == wanted,
             Self::Healed => true,
             Self::Sent { .. }
@@ -233,8 +238,8 @@ impl fmt::Display for Event {
                 write!(f, "node {}: power lost, down for {down}", node_id(*node))
             }
             Self::Exited { node, why } => write!(f, "node {}: exit: {why}", node_id(*node)),
-            Self::FaultBegan { fault, .. } => write!(f, "fault: {fault}"),
-            Self::FaultOver { fault, .. } => write!(f, "over: {fault}"),
+            Self::FaultBegan { fault, injected, .. } => write!(f, "fault: {}", describe_fault(fault, injected)),
+            Self::FaultOver { fault, injected, .. } => write!(f, "over: {}", describe_fault(fault, injected)),
             Self::Healed => f.write_str("the chaos is over"),
             Self::Note { node: Some(node), text } => write!(f, "node {}: {text}", node_id(*node)),
             Self::Note { node: None, text } | Self::ClientNote { text } => f.write_str(text),
@@ -294,6 +299,18 @@ impl fmt::Display for Event {
             }
         }
     }
+}
+
+/// A fault as its plan has it, and the nodes of its roles: `pause node=controller for=1s (node=2)`.
+pub(super) fn describe_fault(fault: &Fault, injected: &[Fault]) -> String {
+    let planned = fault.to_string();
+    let changed_pairs = |injected: &Fault| {
+        let text = injected.to_string();
+        let changed = text.split(' ').filter(|pair| !planned.split(' ').any(|known| known == *pair));
+        Vec::from_iter(changed).join(" ")
+    };
+    let chosen = Vec::from_iter(injected.iter().map(changed_pairs)).join(", ");
+    if chosen.is_empty() { planned } else { format!("{planned} ({chosen})") }
 }
 
 /// An event as a [`Trace`] delivers it. `Display` gives its line in a trace.

@@ -47,8 +47,9 @@ impl Event {
             Self::Reached { node, what } => json!({ "node": id(node), "what": what }),
             Self::Crashed { node, kind, down } => json!({ "node": id(node), "crash": kind.name(), "down": down.0 }),
             Self::Exited { node, why } => json!({ "node": id(node), "why": why }),
-            Self::FaultBegan { entry, fault } | Self::FaultOver { entry, fault } => {
-                json!({ "entry": entry, "fault": fault.to_string() })
+            Self::FaultBegan { entry, fault, injected } | Self::FaultOver { entry, fault, injected } => {
+                let injected: Json = injected.iter().map(ToString::to_string).collect();
+                json!({ "entry": entry, "fault": fault.to_string(), "injected": injected })
             }
             Self::Healed | Self::ClientNote { .. } => json!({}),
             Self::Note { node, .. } => json!({ "node": node.as_ref().map(id) }),

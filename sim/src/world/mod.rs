@@ -34,7 +34,7 @@ use crate::{
     failure::Failure,
     fault::{
         budget::DamageBudget, disaster::DisasterRecovery, effect::FaultEffects, message::MessageFaults,
-        restore::Restore,
+        restore::Restore, role::ResolvedRoles,
     },
     history::History,
     plan::{Fault, Plan, TimedFault},
@@ -162,6 +162,7 @@ pub struct World<C> {
     pub(crate) builds: Builds,
     /// The indexes of the active faults that must be ended explicitly.
     pub(crate) active_faults: BTreeSet<usize>,
+    pub(crate) resolved_roles: ResolvedRoles,
     pub(crate) messages: MessageFaults,
     pub(crate) trace: Trace,
     pub(crate) watch: TraceState,
@@ -236,6 +237,7 @@ impl<C: Core> World<C> {
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
             active_faults: BTreeSet::new(),
+            resolved_roles: ResolvedRoles::default(),
             messages: MessageFaults::default(),
             store: Store::new(plan.seed),
             plan,

@@ -86,7 +86,7 @@ fn a_role_is_resolved_when_its_fault_begins() {
         match event {
             // The first partition has the first group after the metadata.
             Event::Replica { node, replica } if replica.is_leader && replica.group.0 == 1 => leader = *node,
-            Event::FaultBegan { entry: 3.., fault } => hit.push((leader, fault.sites())),
+            Event::FaultBegan { injected, .. } => hit.extend(injected.iter().map(|fault| (leader, fault.sites()))),
             Event::Note { text, .. } => notes.push(text.as_str()),
             _ => {}
         }
@@ -95,6 +95,16 @@ fn a_role_is_resolved_when_its_fault_begins() {
     assert!(hit.len() == 3 && hit.iter().all(|(leader, sites)| sites.last() == Some(leader)), "{hit:?}");
     assert!(hit[0].0 != hit[1].0 && hit[1] != hit[2], "{hit:?}");
     assert_eq!(plan.with_one_partition(0).expect("the plan has three partitions").faults, plan.faults[1..]);
+}
+
+#[test]
+fn a_fault_with_roles_is_traced_once_with_its_nodes() {
+    let plan = Plan { heal: Span::ZERO, ..plan("", "at 5s cut ways=1>others for=1s") };
+    let (_, events) = cluster::record(&plan, &[Kind::Fault]);
+    let lines = events.iter().map(|(_, event)| event.to_string()).filter(|line| line.contains("cut"));
+    let cut = "cut ways=1>others for=1s (ways=1>2, ways=1>3)";
+    assert_eq!(Vec::from_iter(lines), [format!("fault: {cut}"), format!("over: {cut}")]);
+    assert!(events[0].1.is_of_node(2));
 }
 
 #[test]
