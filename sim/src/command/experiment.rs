@@ -13,9 +13,10 @@ use std::{
 
 use kauri_sim::{
     experiment::{
-        self, Measured,
+        self, COMMON_MEASURES, Measured,
         plot::{self, Line, Plot},
     },
+    fault::effect::FaultEffect,
     plan::{Parameter, Plan, Template},
     report::{summary::Summary, with_schema},
     time::Span,
@@ -33,6 +34,8 @@ use super::{
 const RUNS_MAX: u64 = 1_000_000;
 /// The columns beside the parameters and the measures.
 const COLUMNS: [&str; 4] = ["run", "seed", "hash", "failure"];
+/// The last column: the effects of faults that occurred, with their counts.
+const BITES: &str = "bites";
 
 /// Runs a plan for all combinations of its parameters, and prints one row of measurements per run
 ///
@@ -110,7 +113,9 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     }
 
     let parameters = grid.template.parameters().iter().map(|parameter| parameter.name.as_str());
-    let columns: Vec<&str> = parameters.chain(COLUMNS).chain(measures.iter().map(String::as_str)).collect();
+    let shown = Vec::from_iter((0..measures.len()).filter(|index| *index < COMMON_MEASURES || *index == measure));
+    let shown_names = shown.iter().map(|index| measures[*index].as_str());
+    let columns: Vec<&str> = parameters.chain(COLUMNS).chain(shown_names).chain([BITES]).collect();
     if !options.json {
         say!("{}", columns.join(","));
     }
@@ -118,7 +123,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     let (mut summary, mut progress) = (Summary::default(), Progress::new(grid.runs(), "runs"));
     grid.run_all(|run, measured| {
         progress.clear();
-        let row = grid.row(run, &measured);
+        let row = grid.row(run, &measured, &shown);
         if options.json {
             say!("{}", with_schema(columns.iter().copied().zip(row).collect()));
         } else {
@@ -164,6 +169,7 @@ fn csv(value: &Json) -> String {
         Json::Null => String::new(),
         Json::String(text) if text.contains([',', '"']) => format!("\"{}\"", text.replace('"', "\"\"")),
         Json::String(text) => text.clone(),
+        Json::Object(counts) => Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}={count}"))).join(" "),
         _ => value.to_string(),
     }
 }
@@ -174,7 +180,9 @@ impl<'a> Grid<'a> {
         for parameter in &options.vary {
             template.vary(parameter.clone()).map_err(|error| Failed::Usage(format!("--vary: {error}")))?;
         }
-        let is_taken = |name: &String| name == "schema" || COLUMNS.contains(&name.as_str()) || measures.contains(name);
+        let is_taken = |name: &String| {
+            name == "schema" || name == BITES || COLUMNS.contains(&name.as_str()) || measures.contains(name)
+        };
         if let Some(Parameter { name, .. }) = template.parameters().iter().find(|it| is_taken(&it.name)) {
             return Err(Failed::Usage(format!("{name} is the name of a column: give the parameter another")));
         }
@@ -240,13 +248,15 @@ impl<'a> Grid<'a> {
         });
     }
 
-    /// The parameters, [`COLUMNS`] and the measures.
-    fn row(&self, run: u64, Measured { outcome, values }: &Measured) -> Vec<Json> {
+    /// The parameters, [`COLUMNS`], the measures at the indexes `shown`, and [`BITES`].
+    fn row(&self, run: u64, Measured { outcome, values }: &Measured, shown: &[usize]) -> Vec<Json> {
         let mut row: Vec<Json> = self.template.values(run / self.seeds).into_iter().map(Json::from).collect();
         let failure = outcome.failure.as_ref().map(|failure| failure.checker);
         row.extend([run.into(), outcome.seed.into(), format!("{:016x}", outcome.digest).into(), Json::from(failure)]);
         let number = |value: f64| if value.fract() == 0.0 { Json::from(value as u64) } else { Json::from(value) };
-        row.extend(values.iter().map(|value| value.map_or(Json::Null, number)));
+        row.extend(shown.iter().map(|index| values[*index].map_or(Json::Null, number)));
+        let effects = FaultEffect::ALL.iter().map(|effect| (effect.name(), outcome.fault_effects.of(*effect)));
+        row.push(effects.filter(|(_, count)| *count > 0).collect());
         row
     }
 

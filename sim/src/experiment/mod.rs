@@ -63,6 +63,9 @@ const MEASURES: [(&str, Measure); 16] = [
     ("faults", |it| Some(it.faults as f64)),
 ];
 
+/// How many of [`names`] every table has. The rest count the effects of faults, and most of them are zero.
+pub const COMMON_MEASURES: usize = MEASURES.len();
+
 /// The names of all measures.
 pub fn names() -> Vec<String> {
     let effects = FaultEffect::ALL.iter().map(|effect| format!("bites_{}", effect.name()));
