@@ -235,6 +235,12 @@ impl Value {
         let number = u64::from_be_bytes(bytes.get(..Self::BYTES)?.try_into().ok()?);
         Some(Self { producer: (number >> 32) as u32, number: (number & u64::from(u32::MAX)) as u32 })
     }
+
+    /// Reads a value as reports print it, such as `p1-40`.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let (producer, number) = name.strip_prefix('p')?.split_once('-')?;
+        Some(Self { producer: producer.parse().ok()?, number: number.parse().ok()? })
+    }
 }
 
 impl fmt::Display for Value {

@@ -18,13 +18,13 @@ pub(super) struct Options {
     /// The page [default: seed-SEED.html, or the plan's name with .html]
     #[arg(long, value_name = "FILE")]
     out: Option<String>,
-    /// Begin at this time
+    /// Begin at this time [default: before the first fault]
     #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     from: Option<Instant>,
-    /// End at this time
+    /// End at this time [default: after the last fault, or at the failure]
     #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     to: Option<Instant>,
-    /// The partition that is shown first
+    /// The partition that is shown first [default: the one that the failure or a fault names]
     #[arg(long, value_name = "TOPIC-INDEX|metadata", value_parser = arguments::group)]
     group: Option<String>,
 }
@@ -33,10 +33,10 @@ pub(super) fn run(Options { source, out, from, to, group }: Options) -> Result<(
     let plan = source.plan()?;
     let (outcome, recording) = Recording::of(&plan);
     arguments::check_group(group.as_deref(), &outcome.names)?;
-    let by_default = Window::of(&plan, &outcome);
+    let by_default = Window::of(&plan, &outcome, &recording);
     let end = Instant::default() + outcome.simulated;
-    let to = to.or(from.map(|from| from + Window::LENGTH)).unwrap_or(by_default.to).min(end);
-    let from = from.unwrap_or(Instant(to.0.saturating_sub(Window::LENGTH.0)));
+    let to = to.unwrap_or(by_default.to.max(from.unwrap_or_default() + Window::LENGTH)).min(end);
+    let from = from.unwrap_or(by_default.from.min(Instant(to.0.saturating_sub(Window::LENGTH.0))));
     if from >= to {
         return Err(Failed::Usage(format!("nothing lies between {from} and {to}: the run ends at {end}")));
     }

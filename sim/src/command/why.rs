@@ -29,11 +29,8 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
         let (topic, index) = partition.rsplit_once('-')?;
         Some((workload::partition(&plan, topic, index.parse().ok()?)?, Offset(offset.parse().ok()?)))
     };
-    let value = || {
-        let (producer, number) = record.strip_prefix('p')?.split_once('-')?;
-        Some(Value { producer: producer.parse().ok()?, number: number.parse().ok()? })
-    };
-    let (position, value) = (position(), value());
+    let position = position();
+    let value = Value::from_name(&record);
     if position.is_none() && value.is_none() {
         return Err(refused());
     }

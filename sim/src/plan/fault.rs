@@ -241,7 +241,7 @@ impl Fault {
     }
 
     /// The Raft groups that the fault names.
-    pub(super) fn groups(&self) -> Vec<&GroupName> {
+    pub(crate) fn groups(&self) -> Vec<&GroupName> {
         match self {
             Self::Message { group, .. } => group.iter().collect(),
             Self::ByRole(by_role) => by_role.groups().chain(by_role.fault().groups()).collect(),

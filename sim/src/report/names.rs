@@ -84,8 +84,12 @@ impl Names {
 
     /// The first group that a text with names mentions.
     pub fn first_in<'a>(&self, text: &'a str) -> Option<&'a str> {
-        text.split([' ', ',', ':', ';', '(', ')']).find(|word| self.groups().any(|name| name == *word))
+        words(text).find(|word| self.groups().any(|name| name == *word))
     }
+}
+
+pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split([' ', ',', ':', ';', '(', ')'])
 }
 
 fn replace<'a>(text: &str, prefix: &str, name: impl Fn(&str) -> Option<&'a String>) -> String {

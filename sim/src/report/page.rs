@@ -15,9 +15,10 @@ use slog::{Logger, o};
 
 use crate::{
     check, cluster,
+    history::{Partition, Value},
     plan::{GroupName, Plan},
     report::{
-        names::Names,
+        names::{self, Names},
         trace::{Event, Events, Kind, Replica, Trace, Traced, describe_fault},
     },
     run::Outcome,
@@ -57,6 +58,67 @@ impl Recording {
             None => self.of_cluster.push((at, event)),
         }
     }
+
+    /// The steps of the records that the failure names. Each lane has each step once.
+    fn marks(&self, outcome: &Outcome) -> Vec<Mark> {
+        let words = outcome.failure.iter().flat_map(|failure| names::words(&failure.explanation));
+        let mut marks = Vec::new();
+        for value in BTreeSet::from_iter(words.filter_map(Value::from_name)) {
+            let of_cluster = self.of_cluster.iter().map(|(at, event)| (*at, None, event));
+            let of_clients = self.of_clients.iter().map(|(at, client, event)| (*at, Some(*client), event));
+            marks.extend(
+                of_cluster.chain(of_clients).filter_map(|(at, client, event)| Mark::of(value, at, client, event)),
+            );
+        }
+        let mut seen = BTreeSet::new();
+        marks.retain(|mark| seen.insert((mark.lane, mark.text.clone())));
+        marks.sort_by_key(|mark| mark.at);
+        marks
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Node(usize),
+    Client(usize),
+}
+
+/// A step of a record that the failure names.
+struct Mark {
+    at: Instant,
+    lane: Lane,
+    text: String,
+}
+
+impl Mark {
+    fn of(record: Value, at: Instant, client: Option<usize>, event: &Event) -> Option<Self> {
+        let step = match event {
+            Event::Sent { value, .. } if *value == record => "sent".to_owned(),
+            Event::Failed { value, .. } if *value == record => "failed".to_owned(),
+            Event::Acknowledged { value, offset, .. } if *value == record => format!("acknowledged at offset {offset}"),
+            Event::Read { records, .. } => {
+                let (offset, _) = records.iter().find(|(_, value)| *value == record)?;
+                format!("read at offset {offset}")
+            }
+            Event::Durable { entries, .. } => {
+                let entry = entries.iter().find(|entry| entry.values.contains(&record))?;
+                format!("on disk in entry {}", entry.index)
+            }
+            _ => return None,
+        };
+        let lane = match event {
+            Event::Durable { node, .. } => Lane::Node(*node),
+            _ => Lane::Client(client?),
+        };
+        Some(Self { at, lane, text: format!("{record} {step}") })
+    }
+
+    fn json(&self) -> Json {
+        match self.lane {
+            Lane::Node(node) => json!({ "at": seconds(self.at), "node": node, "text": self.text }),
+            Lane::Client(client) => json!({ "at": seconds(self.at), "client": client, "text": self.text }),
+        }
+    }
 }
 
 /// The time range and group that the page shows.
@@ -70,19 +132,35 @@ pub struct Window {
 }
 
 impl Window {
-    /// The default length.
+    /// The least length by default.
     pub const LENGTH: Span = Span::seconds(15);
+    /// The time before the first fault, which shows the healthy cluster.
+    const BEFORE: Span = Span::seconds(2);
+    /// The time after the last fault has ended, which shows the recovery.
+    const AFTER: Span = Span::seconds(5);
 
-    /// The time before the failure. If that has no time, or the run has passed, the time around the last fault.
-    pub fn of(plan: &Plan, outcome: &Outcome) -> Self {
-        const AFTER_FAULT: Span = Span::seconds(8);
-        let failure = outcome.failure.as_ref();
-        let last_fault = Instant::default() + plan.faults.last().map_or(Span::ZERO, |fault| fault.at + AFTER_FAULT);
-        let to = failure.and_then(|it| it.at).unwrap_or(last_fault).max(Instant::default() + Self::LENGTH);
-        let to = to.min(Instant::default() + outcome.simulated);
-        let named = failure.and_then(|failure| outcome.names.first_in(&failure.explanation));
-        let group = named.map_or_else(|| GroupName::Metadata.to_string(), str::to_owned);
-        Self { from: Instant(to.0.saturating_sub(Self::LENGTH.0)), to, group }
+    /// The time that has all faults, the failure, and the records that the failure names.
+    pub fn of(plan: &Plan, outcome: &Outcome, recording: &Recording) -> Self {
+        let start = Instant::default();
+        let failed = outcome.failure.as_ref().and_then(|failure| failure.at);
+        let faults = plan.faults.iter().flat_map(|timed| [start + timed.at, start + timed.at + timed.fault.lasting()]);
+        let marks = recording.marks(outcome).into_iter().map(|mark| mark.at);
+        let times = BTreeSet::from_iter(faults.chain(marks).chain(failed));
+        let first = times.first().copied().unwrap_or(start);
+        let last = times.last().copied().unwrap_or(start);
+        let to = (last + Self::AFTER).max(start + Self::LENGTH).min(start + outcome.simulated);
+        let from = first.0.saturating_sub(Self::BEFORE.0).min(to.0.saturating_sub(Self::LENGTH.0));
+        Self { from: Instant(from), to, group: Self::first_group(plan, outcome) }
+    }
+
+    /// The group that the failure names, or else a fault. Otherwise a partition, because clients act only on those.
+    fn first_group(plan: &Plan, outcome: &Outcome) -> String {
+        let names = &outcome.names;
+        let of_failure = outcome.failure.iter().filter_map(|failure| names.first_in(&failure.explanation));
+        let of_faults = plan.faults.iter().flat_map(|timed| timed.fault.groups()).map(GroupName::to_string);
+        let mut candidates = of_failure.map(str::to_owned).chain(of_faults).chain([names.partition(Partition(0))]);
+        let known = candidates.find(|candidate| names.groups().any(|name| name == candidate));
+        known.unwrap_or_else(|| GroupName::Metadata.to_string())
     }
 
     fn overlaps(&self, from: Instant, to: Instant) -> bool {
@@ -105,7 +183,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, recording: &Recording, window: &Wind
     lists.add_replicas(&recording.of_cluster);
     recording.of_cluster.iter().for_each(|(at, event)| lists.add_cluster_event(*at, event));
     for (at, client, event) in recording.of_clients.iter().filter(|(at, ..)| window.overlaps(*at, *at)) {
-        lists.add_action(*at, *client, event);
+        lists.add_action(*at, *client, recording.clients.get(*client), event);
     }
     let failure = outcome.failure.as_ref();
     let mut run = json!({
@@ -120,6 +198,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, recording: &Recording, window: &Wind
         "failure": failure.map(ToString::to_string),
         "rule": failure.and_then(|failure| check::rule(failure.checker)),
         "failed": failure.and_then(|failure| failure.at).map(seconds),
+        "marks": recording.marks(outcome).iter().map(Mark::json).collect::<Json>(),
         "skipped": outcome.not_checked.join("; "),
     });
     lists.lists.into_iter().for_each(|(name, objects)| run[name] = objects.into());
@@ -174,7 +253,7 @@ impl Lists<'_> {
         self.add("list", json!({ "at": at, "groups": groups, "text": text }));
     }
 
-    fn add_action(&mut self, at: Instant, client: usize, event: &Event) {
+    fn add_action(&mut self, at: Instant, client: usize, name: Option<&String>, event: &Event) {
         let result = match event {
             Event::Failed { .. } | Event::Refused { .. } => "bad",
             Event::Acknowledged { .. } => "good",
@@ -182,7 +261,9 @@ impl Lists<'_> {
             _ => "other",
         };
         let text = self.names.apply(&event.to_string());
-        let groups = Vec::from_iter(self.names.first_in(&text));
+        // An instance of a service may be named like a partition, such as `orders-0`.
+        let without_name = name.and_then(|name| text.strip_prefix(name)).unwrap_or(&text);
+        let groups = Vec::from_iter(self.names.first_in(without_name));
         let action = json!({ "at": seconds(at), "client": client, "result": result, "groups": groups, "text": text });
         self.add("actions", action);
     }

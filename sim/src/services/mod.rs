@@ -66,7 +66,7 @@ pub fn serve(mut pipe: Pipe) -> io::Result<()> {
     };
     let page = start.wants_page.then(|| {
         let outcome = Outcome::of(&world, failure, true);
-        let window = Window { from: Instant::default(), to: world.now(), ..Window::of(&plan, &outcome) };
+        let window = Window { from: Instant::default(), to: world.now(), ..Window::of(&plan, &outcome, recording) };
         page::page(&plan, &outcome, recording, &window)
     });
     pipe.send(&Summary { hash: world.digest(), page })
