@@ -165,7 +165,14 @@ impl<C: Core> World<C> {
             self.nodes[*node].end(CrashKind::Power, &mut self.fault_effects);
         }
         for group in &plan.groups {
-            self.note(None, || format!("recover: group {}: {:?}", group.group, group.verdict));
+            let verdict = match &group.verdict {
+                Verdict::Healthy => "is healthy".to_owned(),
+                Verdict::NoCopy => "has no copy".to_owned(),
+                Verdict::SoleVoter(sole) => {
+                    format!("continues on node {} from entry {}", node_id(left[sole.directory]), sole.end.0)
+                }
+            };
+            self.note(None, || format!("recover: group {} {verdict}", group.group));
             match &group.verdict {
                 Verdict::Healthy => {}
                 Verdict::NoCopy => return Err(format!("nothing is left of group {}", group.group)),
