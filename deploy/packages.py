@@ -43,8 +43,12 @@ class File:
 
 
 class Packages:
-    def __init__(self, tree, version):
+    def __init__(self, tree, version, is_published):
         """`tree` has the files of the archive."""
+        self.processor = NPM_PROCESSORS[platform.machine()]
+        self.npm_platform = f"{sys.platform}-{self.processor}"
+        # `npm ci` fails if an optional dependency exists nowhere.
+        self.npm_platforms = NPM_PLATFORMS if is_published else [self.npm_platform]
         program = tree / "bin/kauri"
         self.version = version
         self.program = File(program.read_bytes(), 0o755)
@@ -89,14 +93,13 @@ class Packages:
                 wheel.writestr(entry, file.data, zipfile.ZIP_DEFLATED)
 
     def npm_program(self, directory):
-        processor = NPM_PROCESSORS[platform.machine()]
-        fields = {"os": [sys.platform], "cpu": [processor], "preferUnplugged": True}
+        fields = {"os": [sys.platform], "cpu": [self.processor], "preferUnplugged": True}
         if self.glibc:
             fields |= {"libc": ["glibc"], "glibc": self.glibc}
-        self.npm(directory, f"{NAME}-{sys.platform}-{processor}", fields, {"kauri": self.program, **self.licences})
+        self.npm(directory, f"{NAME}-{self.npm_platform}", fields, {"kauri": self.program, **self.licences})
 
     def npm_launcher(self, directory):
-        fields = {"bin": {"kauri": "kauri.js"}, "optionalDependencies": {f"{NAME}-{it}": self.version for it in NPM_PLATFORMS}}
+        fields = {"bin": {"kauri": "kauri.js"}, "optionalDependencies": {f"{NAME}-{it}": self.version for it in self.npm_platforms}}
         script = File((pathlib.Path(__file__).parent / "npm/kauri.js").read_bytes(), 0o755)
         self.npm(directory, NAME, fields, {"kauri.js": script, "LICENSE": self.licences["LICENSE"]})
 

@@ -51,7 +51,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: deploy/package --output .
+      - run: deploy/package --output . --for-registries
       - name: The tag names the version
         run: target/release/kauri --version | grep -F "kauri ${GITHUB_REF_NAME#v} "
       - name: The release needs npm's launcher only once

@@ -66,6 +66,7 @@ def test_the_npm_packages():
     shutil.copy(HERE / "suite.js", WORK)
     (WORK / "package.json").write_text(json.dumps({"scripts": {"test": "kauri dev -- node --test suite.js"}}))
     run(*Page(GUIDE, {}).block("npm install"))
+    run("npm", "ci")
     [program] = WORK.glob("node_modules/kauri-bin-*/kauri")
     assert filecmp.cmp(program, PROGRAM, shallow=False)
     run("npm", "test", prints="pass 1")
