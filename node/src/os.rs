@@ -316,6 +316,21 @@ impl ProcessTree {
         self.command.try_wait()
     }
 
+    /// Whether any process still runs. A shell ends at once on a signal, while its child cleans up. `false` on macOS.
+    pub fn has_processes(&self) -> bool {
+        let ids = self.members().into_iter().map(|id| id.as_raw_nonzero().get().unsigned_abs().into());
+        ids.filter_map(Process::read).any(|it| !it.is_zombie)
+    }
+
+    /// Removes the orphans that have ended, as init would. This process must have no other children than this tree.
+    pub fn reap_orphans(&self) {
+        let own = [self.guard.id(), self.command.id()].map(u64::from);
+        let is_orphan = |it: &Process| it.parent == u64::from(process::id()) && !own.contains(&it.id);
+        for id in Process::all().into_iter().filter(is_orphan).filter_map(|it| Pid::from_raw(it.id.try_into().ok()?)) {
+            waitpid(Some(id), WaitOptions::NOHANG).ok();
+        }
+    }
+
     /// Sends each process the signal once, because many programs give up their cleanup at a second one.
     pub fn ask_to_end(&self, signal: EndSignal) {
         let signal = match signal {
@@ -328,6 +343,8 @@ impl ProcessTree {
         for process in [command].into_iter().chain(others) {
             // It may have ended meanwhile.
             kill_process(process, signal).ok();
+            // A terminal stops a process that reads it from the background.
+            kill_process(process, Signal::CONT).ok();
         }
     }
 
@@ -362,19 +379,7 @@ impl ProcessTree {
 
     /// The processes of the tree except the guard, parents first. Empty on macOS.
     fn members(&self) -> Vec<Pid> {
-        struct Process {
-            id: u64,
-            parent: u64,
-            group: u64,
-        }
-        let describe = |entry: fs::DirEntry| {
-            let id = entry.file_name().to_str()?.parse().ok()?;
-            let text = fs::read_to_string(entry.path().join("stat")).ok()?;
-            let (_, after_name) = text.rsplit_once(')')?;
-            Some(Process { id, parent: number(after_name, 1)?, group: number(after_name, 2)? })
-        };
-        let mut others: Vec<Process> =
-            fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(describe).collect();
+        let mut others = Process::all();
         let guard = u64::from(self.guard.id());
         let marker = format!("{}={guard}", Self::VARIABLE);
         let is_marked = |id: u64| {
@@ -392,6 +397,28 @@ impl ProcessTree {
             }
         }
         members.into_iter().filter_map(|id| Pid::from_raw(id.try_into().ok()?)).collect()
+    }
+}
+
+struct Process {
+    id: u64,
+    parent: u64,
+    group: u64,
+    is_zombie: bool,
+}
+
+impl Process {
+    /// Empty on macOS.
+    fn all() -> Vec<Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries.filter_map(|entry| Self::read(entry.file_name().to_str()?.parse().ok()?)).collect()
+    }
+
+    fn read(id: u64) -> Option<Self> {
+        let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+        let (_, after_name) = text.rsplit_once(')')?;
+        let is_zombie = after_name.starts_with(" Z");
+        Some(Self { id, parent: number(after_name, 1)?, group: number(after_name, 2)?, is_zombie })
     }
 }
 

@@ -5,19 +5,25 @@
 use std::{
     io::{self, IsTerminal},
     os::unix::process::ExitStatusExt,
+    time::Duration,
 };
 
 use kauri::os::{EndSignal, ProcessTree, Streams};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
 
 use super::Addresses;
-use crate::fault::CONSOLE_VARIABLE;
+use crate::fault::{CONSOLE_VARIABLE, NO_CONSOLE};
 
 /// The exit codes of shells and of `env`.
 pub(super) const CLUSTER_FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 const SIGNALLED: i32 = 128;
+/// How long the children of a signalled command may still clean up after it has ended.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs the command to its end, and returns the exit code for `kauri`.
 pub(super) async fn run(words: &[String], addresses: &Addresses) -> io::Result<u8> {
@@ -32,7 +38,7 @@ pub(super) async fn run(words: &[String], addresses: &Addresses) -> io::Result<u
         ("KAURI_BOOTSTRAP", Some(&*bootstrap)),
         ("KAURI_SDK_BOOTSTRAP", Some(&*bootstrap)),
         ("KAURI_REGISTRY", addresses.registry.as_deref()),
-        (CONSOLE_VARIABLE, addresses.console.as_deref()),
+        (CONSOLE_VARIABLE, Some(addresses.console.as_deref().unwrap_or(NO_CONSOLE))),
         ("KAURI_CLUSTER_KEY", addresses.cluster_key.as_deref()),
         ("KAURI_PROFILE", None),
     ];
@@ -49,9 +55,11 @@ pub(super) async fn run(words: &[String], addresses: &Addresses) -> io::Result<u
     };
     // A terminal sends Ctrl-C to the command too, and a second signal would cut its cleanup short.
     let mut skips_interrupt = has_terminal;
-    loop {
+    let mut is_signalled = false;
+    let status = loop {
+        tree.reap_orphans();
         if let Some(status) = tree.exit_status()? {
-            return Ok(status.code().unwrap_or_else(|| SIGNALLED + status.signal().unwrap_or(0)) as u8);
+            break status;
         }
         let signal = tokio::select! {
             _ = children.recv() => continue,
@@ -59,8 +67,19 @@ pub(super) async fn run(words: &[String], addresses: &Addresses) -> io::Result<u
             _ = terminations.recv() => EndSignal::Terminate,
             _ = hang_ups.recv() => EndSignal::HangUp,
         };
+        is_signalled = true;
         if signal != EndSignal::Interrupt || !std::mem::take(&mut skips_interrupt) {
             tree.ask_to_end(signal);
         }
+    };
+    // The end of the command may be noticed before the Ctrl-C that has caused it.
+    if is_signalled || status.signal().is_some() {
+        let cleanup = async {
+            while tree.has_processes() {
+                children.recv().await;
+            }
+        };
+        timeout(GRACE_PERIOD, cleanup).await.ok();
     }
+    Ok(status.code().unwrap_or_else(|| SIGNALLED + status.signal().unwrap_or(0)) as u8)
 }

@@ -19,6 +19,8 @@ use crate::{
 };
 
 pub(crate) const CONSOLE_VARIABLE: &str = "KAURI_CONSOLE";
+/// The variable's value after `--console off`. Without one, the default could lead to another cluster.
+pub(crate) const NO_CONSOLE: &str = "off";
 const DEFAULT_CONSOLE: &str = "http://127.0.0.1:9080";
 
 /// Injects a fault into a running `kauri dev`, and returns when it is in force
@@ -132,6 +134,11 @@ impl FaultCommand {
     fn console(&self) -> Result<Http, Failure> {
         let url =
             self.console.clone().or_else(|| std::env::var(CONSOLE_VARIABLE).ok()).unwrap_or(DEFAULT_CONSOLE.to_owned());
+        if url == NO_CONSOLE {
+            return Err(
+                Error::Invalid("faults need the console; start `kauri dev` without --console off".to_owned()).into()
+            );
+        }
         let console =
             Http::new(&url).map_err(|error| Error::Invalid(format!("--console: {error}")))?.named("the console");
         let path = self.cluster_key.clone().or_else(|| std::env::var_os("KAURI_CLUSTER_KEY").map(PathBuf::from));

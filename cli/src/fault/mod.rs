@@ -13,7 +13,7 @@ use kauri_protocol::messages::{ElectLeadersRequest, elect_leaders::ElectLeadersT
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::{
-    command::{CONSOLE_VARIABLE, FaultCommand},
+    command::{CONSOLE_VARIABLE, FaultCommand, NO_CONSOLE},
     failed::{can_fail, usual_error},
     wire::{Fate, Route, Wire, frames},
 };
@@ -76,7 +76,7 @@ pub(crate) const START_NODE: &str = "start-node";
 pub(crate) enum LeaderError {
     #[error("there is no partition {0}")]
     NoPartition(String),
-    #[error("{0} has no such replica on a node without a fault")]
+    #[error("the new leader of {0} must be one of its other replicas, on a node without a fault")]
     NoCandidate(String),
     #[error("{0} has not got that leader in time; a majority of the nodes must be without a fault")]
     Timeout(String),

@@ -165,7 +165,7 @@ impl<'a> Service<'a> {
     pub(super) async fn replace(&mut self, instance: Instance) -> Result<(), Error> {
         let deadline = Instant::now() + GRACE_PERIOD.min(self.test.timeout);
         while let Some(State::Running(process)) = self.states.get_mut(&instance) {
-            if let Some(status) = process.tree.exit_status()? {
+            if let Some(status) = process.tree.exit_status()?.filter(|_| !process.tree.has_processes()) {
                 self.traffic.note(format!("sees that {instance} has ended ({status})"));
                 break;
             }

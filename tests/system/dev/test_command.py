@@ -39,7 +39,7 @@ def test_the_command_does_not_run_without_a_cluster():
 @pytest.mark.parametrize("flags", [[], ["--secure"]])
 def test_input_and_output_are_the_commands_and_it_reaches_no_other_cluster(flags):
     others = {"KAURI_BOOTSTRAP": "production:9092", "KAURI_PROFILE": "production"}
-    script = f"kauri fault hang-node --node 2 >&2 && kauri fault clear >&2 && {ROUND_TRIP}"
+    script = f"kauri topic create t >&2 && kauri fault hang-node --topic t >&2 && kauri fault clear >&2 && {ROUND_TRIP}"
     done = execute("kauri", "dev", *flags, "--", "sh", "-c", script, stdin="one\n", env=others)
     assert (done.returncode, done.stdout) == (0, "one\n"), done.text
 
@@ -61,6 +61,22 @@ def test_the_cluster_serves_until_a_signalled_command_has_ended(ending):
     program.until_output("^waiting")
     program.process.send_signal(signal.Signals[f"SIG{ending}"])
     program.wait(code=5, prints="^cleanup")
+
+
+def test_the_child_of_a_signalled_shell_can_clean_up():
+    (WORK / "child").write_text(f"trap 'sleep 1; echo cleanup | {ROUND_TRIP}; exit' TERM; sleep 600 & echo waiting; wait")
+    program = Program(*DEV, "sh", "-c", "sh child; true")
+    program.until_output("^waiting")
+    program.process.terminate()
+    program.wait(code=143, prints="^cleanup")
+
+
+def test_an_orphan_that_has_ended_disappears():
+    run(*DEV, "timeout", 30, "sh", "-c", "pid=$(sleep 600 >/dev/null & echo $!); kill $pid; while kill -0 $pid; do sleep 0.1; done")
+
+
+def test_without_a_console_no_other_cluster_gets_a_fault():
+    run("kauri", "dev", "--console", "off", "--", "kauri", "fault", "list", code=2, prints="need the console")
 
 
 def test_the_command_can_read_from_a_terminal():
