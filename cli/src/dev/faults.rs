@@ -12,7 +12,7 @@ use kauri::{
     driver::NodeState,
     testing::{Faults, Switches},
 };
-use kauri_client::{Admin, ErrorKind};
+use kauri_client::{Admin, Client, ErrorKind, Tls};
 use kauri_console::{DevFaults, FaultCall, FaultError, Switch};
 use kauri_protocol::{API_TABLE, ApiKey, ErrorCode};
 use serde_json::{Map, Value};
@@ -21,7 +21,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::requests::{Action, RequestFaults, Topic, Trap, WITH_TOPICS};
+use super::requests::{Action, CONSOLE_CLIENT, RequestFaults, Topic, Trap, WITH_TOPICS};
 use crate::fault::{ClusterFault, FORCE_TIMEOUT, Fate, LeaderError, Leadership, START_NODE, usual_error};
 
 type Result<T> = std::result::Result<T, FaultError>;
@@ -30,6 +30,8 @@ pub(super) struct Injector {
     /// To the thread that kills and starts nodes.
     switches: mpsc::Sender<Switch>,
     pub(super) requests: Arc<RequestFaults>,
+    /// The administrator's certificate, with `--secure`.
+    tls: Option<Tls>,
     state: Mutex<State>,
 }
 
@@ -45,6 +47,7 @@ struct State {
 /// One run of a node.
 #[derive(Clone)]
 pub(super) struct Handle {
+    pub(super) address: String,
     pub(super) switches: Arc<Switches>,
     pub(super) state: watch::Receiver<NodeState>,
 }
@@ -53,16 +56,15 @@ pub(super) struct Handle {
 struct Body(Map<String, Value>);
 
 impl DevFaults for Injector {
-    fn inject(&self, admin: Admin, body: Value) -> FaultCall<'_, Value> {
+    fn inject(&self, body: Value) -> FaultCall<'_, Value> {
         Box::pin(async move {
             let mut body = Body::new(body)?;
-            let admin = admin.timeout(FORCE_TIMEOUT);
             let trap = match body.fault()? {
                 Some(fault @ (ClusterFault::Fail | ClusterFault::Delay | ClusterFault::LoseResponse)) => {
-                    Some(self.trap(&admin, fault, &body).await?)
+                    Some(self.trap(fault, &body).await?)
                 }
                 fault => {
-                    let node = self.strike_node(&admin, fault, &body).await?;
+                    let node = self.strike_node(fault, &body).await?;
                     body.0.insert("node".to_owned(), node.into());
                     None
                 }
@@ -92,8 +94,8 @@ impl DevFaults for Injector {
 }
 
 impl Injector {
-    pub(super) fn new(switches: mpsc::Sender<Switch>) -> Self {
-        Self { switches, requests: Arc::default(), state: Mutex::default() }
+    pub(super) fn new(switches: mpsc::Sender<Switch>, tls: Option<Tls>) -> Self {
+        Self { switches, tls, requests: Arc::default(), state: Mutex::default() }
     }
 
     pub(super) fn node_started(&self, node: i32, handle: Handle) {
@@ -118,7 +120,7 @@ impl Injector {
     }
 
     /// Injects a fault of a node or a leader, or without one ends those of a node. Returns the node.
-    async fn strike_node(&self, admin: &Admin, fault: Option<ClusterFault>, body: &Body) -> Result<i32> {
+    async fn strike_node(&self, fault: Option<ClusterFault>, body: &Body) -> Result<i32> {
         let named = self.node(body)?;
         let mut healthy = self.healthy();
         let takes_topic = fault == Some(ClusterFault::MoveLeader) || fault.is_some() && named.is_none();
@@ -126,6 +128,7 @@ impl Injector {
         let node = if takes_topic {
             let wanted = if fault == Some(ClusterFault::MoveLeader) { "`topic`" } else { "`node` or `topic`" };
             let topic = body.text("topic")?.ok_or_else(|| invalid(format!("this fault needs {wanted}")))?;
+            let admin = &self.admin()?;
             let leadership = Leadership { admin, topic, partition: body.number("partition")?.unwrap_or(0) };
             let leader = leadership.leader_among(&healthy).await.map_err(refusal)?;
             if fault == Some(ClusterFault::MoveLeader) {
@@ -147,7 +150,7 @@ impl Injector {
         Ok(node)
     }
 
-    async fn trap(&self, admin: &Admin, fault: ClusterFault, body: &Body) -> Result<Trap> {
+    async fn trap(&self, fault: ClusterFault, body: &Body) -> Result<Trap> {
         let name = body.text("request")?.ok_or_else(|| invalid("this fault needs `request`, such as Produce"))?;
         let api = API_TABLE.iter().find(|api| api.name.eq_ignore_ascii_case(name));
         let kind =
@@ -174,7 +177,7 @@ impl Injector {
         }
         let mut topic = None;
         if let Some(name) = body.text("topic")? {
-            let id = admin.describe_topic(name).await.map_err(|error| refusal(error.into()))?.id;
+            let id = self.admin()?.describe_topic(name).await.map_err(|error| refusal(error.into()))?.id;
             topic = Some(Topic { name: name.to_owned(), id });
         }
         Ok(Trap {
@@ -214,6 +217,17 @@ impl Injector {
         // If this fails, it drops the sender of the result.
         drop(self.switches.send(Switch { node, runs, done }).await);
         result.await.unwrap_or_else(|_| Err("the cluster is stopping".to_owned())).map_err(FaultError::Failed)
+    }
+
+    /// A new client, because an old one may be connected to a node that hangs, or that is cut off and knows no news.
+    fn admin(&self) -> Result<Admin> {
+        let healthy = self.healthy();
+        let node =
+            healthy.first().ok_or_else(|| invalid(format!("all nodes have a fault; send {START_NODE} first")))?;
+        let address = self.lock().nodes[node].address.clone();
+        let builder =
+            Client::builder(&address).client_id(CONSOLE_CLIENT).cluster_config(|it| it.tls.clone_from(&self.tls));
+        Ok(builder.connect_lazy().map_err(|error| refusal(error.into()))?.admin().timeout(FORCE_TIMEOUT))
     }
 
     fn healthy(&self) -> Vec<i32> {

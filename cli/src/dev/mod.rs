@@ -212,8 +212,9 @@ impl Dev {
         let mut running = Running::new(log.logger.clone());
         let removed = running.watch_removals();
         let (switches, requests) = mpsc::channel(1);
-        let injector = Arc::new(Injector::new(switches.clone()));
         let key_file = self.secure.then(|| directory.path().join(KEY_FILE));
+        let tls = Access::of_key(key_file.clone()).load()?.tls;
+        let injector = Arc::new(Injector::new(switches.clone(), tls));
         let mut members = DevNodes::new(key_file.clone(), is_disposable, Arc::clone(&injector), log.logger.clone());
         let mut sockets: Vec<Vec<TcpListener>> = client_listeners.into_iter().map(|socket| vec![socket]).collect();
         for (config, sockets) in configs.iter_mut().zip(&mut sockets) {

@@ -94,10 +94,11 @@ impl DevNodes {
             resources: config.resources,
             logger: self.logger.new(o!("broker" => node.0)),
         };
+        let address = config.advertised().to_string();
         let switches = Arc::<Switches>::default();
         let started = start_faulty(setup, config, Arc::clone(&switches), Some(self.injector.requests.clone()))
             .map_err(Failure::System)?;
-        self.injector.node_started(node.0, Handle { switches, state: started.state() });
+        self.injector.node_started(node.0, Handle { address, switches, state: started.state() });
         running.add(node, started);
         self.set_state(node, true);
         Ok(())

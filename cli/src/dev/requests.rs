@@ -16,7 +16,7 @@ use crate::fault::{Fate, Route, Wire, can_fail};
 
 /// The client ids of the parts of `kauri dev` itself.
 const REGISTRY_CLIENT: &str = "kauri-registry";
-const CONSOLE_CLIENT: &str = "kauri-console";
+pub(super) const CONSOLE_CLIENT: &str = "kauri-console";
 /// The requests that can be selected by a topic.
 pub(super) const WITH_TOPICS: [ApiKey; 4] =
     [ApiKey::Produce, ApiKey::Fetch, ApiKey::OffsetCommit, ApiKey::TxnOffsetCommit];

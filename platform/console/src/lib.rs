@@ -107,7 +107,7 @@ pub struct DevNodes {
 /// Carries out the requests below `/api/faults`. The console only checks who may send them.
 pub trait DevFaults: Send + Sync {
     /// Injects the fault that the body describes, and returns its description once it is in force.
-    fn inject(&self, admin: Admin, body: serde_json::Value) -> FaultCall<'_, serde_json::Value>;
+    fn inject(&self, body: serde_json::Value) -> FaultCall<'_, serde_json::Value>;
 
     /// The descriptions of the faults since the last `clear`. Each has an `id`.
     fn list(&self) -> Vec<serde_json::Value>;

@@ -101,6 +101,15 @@ def test_a_leader_moves(dev):
     assert dev.fault("move-leader --topic orders")["node"] != 2
 
 
+@pytest.mark.parametrize("fault", ["hang-node", "cut-off"])
+def test_a_leader_moves_beside_any_faulty_node(dev, fault):
+    for node in 1, 2, 3:
+        dev.fault(f"{fault} --node {node}")
+        dev.fault("fail --request Produce --topic orders")
+        assert dev.fault("move-leader --topic orders")["node"] != node
+        dev.fault("clear")
+
+
 def test_only_the_selected_requests_fail_and_they_store_nothing(dev):
     fault = dev.fault("fail --request Produce --topic orders --client shop --count 2 --error INVALID_RECORD")
     shop = {"client.id": "shop"}

@@ -34,7 +34,7 @@ pub(super) async fn switch(visit: Visit, Path(node): Path<i32>, Json(request): J
 }
 
 pub(super) async fn inject_fault(visit: Visit, Json(body): Json<Value>) -> Reply {
-    let fault = dev_nodes(&visit)?.faults.inject(visit.admin()?, body).await?;
+    let fault = dev_nodes(&visit)?.faults.inject(body).await?;
     Ok(Json(fault).into_response())
 }
 
