@@ -9,8 +9,6 @@ use kauri_client::Str;
 
 /// How long a quiet service may take for its first commit. Clients commit every five seconds by default.
 pub(super) const PATIENCE: Duration = Duration::from_secs(6);
-/// The same for the input of a group's member that has committed nothing yet. Kafka Streams commits every 30 seconds.
-pub(super) const MEMBER_PATIENCE: Duration = Duration::from_secs(35);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reading {

@@ -8,7 +8,7 @@ use super::{
     Error, FaultTest,
     case::topic_name,
     input::read_lines,
-    output::{Output, Problem, shortened},
+    output::{Identify, Output, Problem, shortened},
 };
 
 pub(super) struct Expected<'a> {
@@ -22,7 +22,8 @@ impl<'a> Expected<'a> {
         let mut lines = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (topic, path) in &test.expect {
             for line in read_lines(path)?.values() {
-                *lines.entry(topic.as_str()).or_default().entry(test.identify.stated(line)).or_default() += 1;
+                // The whole line counts, or the user would believe that its other fields are checked.
+                *lines.entry(topic.as_str()).or_default().entry(Identify::Value.stated(line)).or_default() += 1;
             }
         }
         Ok(Self { test, lines })
@@ -44,7 +45,8 @@ impl<'a> Expected<'a> {
                     Some(count @ 1..) => *count -= 1,
                     _ => {
                         return Some(
-                            format!("{} is in {topic}, but --expect has no line for it", shortened(record)).into(),
+                            format!("{} is in {topic}, but --expect has no line that is just that", shortened(record))
+                                .into(),
                         );
                     }
                 }

@@ -261,8 +261,8 @@ impl FaultTest {
         }
         for topic in second.commits.uncommitted_inputs() {
             report.warn(format!(
-                "the service does not commit {topic}, so a run ends once it has fetched all and is quiet. Raise \
-                 --settle if it writes later than that"
+                "the service has not committed {topic}, so a run ends once it has fetched all and is quiet. Raise \
+                 --settle if it writes later than that, and --timeout if it commits rarely"
             ));
         }
         if let Some(topic) = first.read_uncommitted.as_ref().filter(|_| !self.skip.contains(&Fault::AbortInput)) {

@@ -45,6 +45,8 @@ pub(super) struct Observations {
     positions: BTreeMap<Instance, Offsets>,
     /// The topics that were fetched with `read_uncommitted`.
     pub(super) read_uncommitted: BTreeSet<Str>,
+    /// Whether an instance has asked for committed offsets.
+    pub(super) reads_offsets: bool,
     /// The record that was first acknowledged at each offset of each partition.
     acknowledged: BTreeMap<Partition, BTreeMap<i64, Content>>,
     /// The records that were acknowledged at the offset of another one, by topic.
@@ -96,6 +98,10 @@ impl Observations {
             }
             Request::JoinGroup(join) => {
                 self.join(sender, &join.group_id, GroupKind::Consumer);
+                None
+            }
+            Request::OffsetFetch(_) => {
+                self.reads_offsets = true;
                 None
             }
             Request::SyncGroup(sync) => Some(plain(&sync.group_id)),

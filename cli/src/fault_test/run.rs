@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{
     Baseline, Error, FaultTest,
     case::{Case, Fault, Target},
-    commits::{Commits, MEMBER_PATIENCE, PATIENCE, Reading},
+    commits::{Commits, PATIENCE, Reading},
     expected::Expected,
     groups::{Offsets, describe_lag},
     input::{Feed, InputFile},
@@ -318,7 +318,9 @@ impl<'a> Run<'a> {
             return Ok(Some(lag.unwrap_or(unready)));
         }
         if self.feed.is_complete() {
-            return Ok(lag.map(|lag| format!("{lag}, and the service must work through all input")));
+            return Ok(lag.map(|lag| {
+                format!("{lag}, and the service must finish all input, also a last batch that is not full")
+            }));
         }
         // A consumer that starts at the latest offset would skip what is written before its first fetch.
         let fetched = self.traffic.lock().observed.fetched.clone();
@@ -355,15 +357,18 @@ impl<'a> Run<'a> {
     async fn finished_input(&mut self) -> Result<Offsets, Error> {
         let groups = self.traffic.groups();
         let committed = groups.committed(&self.client.admin()).await?;
-        let patience = if groups.is_empty() || !committed.is_empty() { PATIENCE } else { MEMBER_PATIENCE };
+
         let traffic = self.traffic.lock();
         let ends = self.feed.ends();
         let has_fetched_all = self.feed.is_complete()
             && ends
                 .iter()
                 .all(|(it, end)| traffic.observed.position(it).max(committed.get(it).copied().unwrap_or(0)) >= *end);
+        // A service that uses a group is likely to commit, however long its interval is.
+        let awaits_first_commit = committed.is_empty() && (traffic.observed.reads_offsets || !groups.is_empty());
+        let is_quiet = traffic.last_write().max(self.last_progress).elapsed() >= PATIENCE;
         let is_overdue = has_fetched_all
-            && traffic.last_write().max(self.last_progress).elapsed() >= patience.min(self.plan.test.timeout);
+            && (self.last_progress.elapsed() >= self.plan.test.timeout || is_quiet && !awaits_first_commit);
         let mut offsets = Offsets::new();
         for partition @ (topic, _) in ends.keys() {
             let has_commit = committed.keys().any(|(it, _)| it == topic);
@@ -413,7 +418,8 @@ impl<'a> Run<'a> {
     /// The problem of a run that does not end. `reason` says what it has waited for.
     async fn stalled(&mut self, reason: &str) -> Result<Problem, Error> {
         self.read_output().await?;
-        let stalled = format!("the service made no progress for {}: {reason}", exact(self.plan.test.timeout));
+        let how = if self.plan.inputs.is_empty() { "did not end within" } else { "made no progress for" };
+        let stalled = format!("the service {how} {}: {reason}", exact(self.plan.test.timeout));
         let mut problem = match (self.lasting_problem(), self.service.never_connected()) {
             (Some(problem), _) => Problem { text: format!("{}, and then {stalled}", problem.text), ..problem },
             (None, Some(explanation)) => return Ok(explanation.into()),

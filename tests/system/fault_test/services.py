@@ -164,7 +164,12 @@ def no_commits():
         write(order)
 
 
-def hasty_shutdown():
+def rare_commits():
+    for order, _ in orders({"enable.auto.commit": True, "auto.commit.interval.ms": 16_000}, partitions=[INSTANCE - 1, INSTANCE + 1]):
+        write(order)
+
+
+def hasty_shutdown(seconds=0):
     """Writes a batch when no more orders come. After SIGTERM it commits the batch, and does not write it."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     consumer = Consumer(CLUSTER | GROUP)
@@ -180,6 +185,7 @@ def hasty_shutdown():
             elif order is not None and not order.error():
                 batch.append(order.value())
     finally:
+        time.sleep(float(seconds))
         consumer.commit(asynchronous=False)
 
 

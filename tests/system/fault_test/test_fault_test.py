@@ -102,6 +102,7 @@ MISTAKES = {
     "former_owner": (f"{EXACTLY_ONCE} --only pause:Produce:invoices", python("static_member"), TWICE),
     "stale_lock": (f"{AT_LEAST_ONCE} --timeout 8s", python("stale_lock"), "made no progress"),
     "shutdown": (f"{AT_LEAST_ONCE} --only terminate:Fetch", python("hasty_shutdown"), MISSING),
+    "wrapped_shutdown": (f"{AT_LEAST_ONCE} --only terminate:Fetch", ["sh", "-c", f"python {SERVICES} hasty_shutdown 1.5; true"], MISSING),
     "uncommitted": (f"{EXACTLY_ONCE} --only abort-input", jvm("uncommitted"), TWICE),
     "duplicate_and_stall": (f"{EXACTLY_ONCE} --instances 1 --timeout 8s --only kill-after:Produce:invoices:1", python("repeat_and_hang"), TWICE),
 }
@@ -125,7 +126,8 @@ CORRECT = {
     "table": (f"{AT_LEAST_ONCE} --setup 'seq 40 | kauri produce prices' --only kill-after:OffsetCommit", python("with_table"), 1),
     "queue": (f"{AT_LEAST_ONCE} --only kill-after:ShareAcknowledge --only pause:ShareAcknowledge", python("queue"), 2),
     "changelog": (f"{AT_LEAST_ONCE} --setup 'kauri topic create changelog' --only kill-after:OffsetCommit", python("with_changelog"), 1),
-    "no_commits": (f"{AT_LEAST_ONCE} --expect invoices=orders.jsonl --only kill-before:Produce:invoices", python("no_commits"), 1),
+    "no_commits": (f"{AT_LEAST_ONCE} --timeout 20s --expect invoices=orders.jsonl --only kill-before:Produce:invoices", python("no_commits"), 1),
+    "rare_commits": (f"{AT_LEAST_ONCE} --only kill-before:OffsetCommit", python("rare_commits"), 1),
     "cluster_faults": (
         AT_LEAST_ONCE + "".join(f" --only {fault}:Produce:invoices" for fault in ["hang-node", "cut-off", "move-leader", "fail", "delay"]),
         python("no_transaction"),

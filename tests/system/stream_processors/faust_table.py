@@ -9,7 +9,6 @@ application = faust.App(
     broker=[f"kafka://{address}" for address in os.environ["KAURI_BOOTSTRAP"].split(",")],
     datadir=f"{os.environ['KAURI_DIRECTORY']}/{os.environ['KAURI_INSTANCE']}",
     topic_partitions=4,
-    web_enabled=False,
     broker_commit_interval=0.5,
     broker_heartbeat_interval=0.5,
     stream_recovery_delay=0,
