@@ -203,12 +203,7 @@ impl<S: Sink> Running<'_, S> {
         let record = format!("the record at offset {} of {topic}-{index}", first.offset);
         if waited < first.patience {
             let cause = if waited < WAIT_MAX { StallCause::Order } else { StallCause::Rejection };
-            self.stall(
-                key,
-                first.offset,
-                format!("{record} waits for those of other partitions: {}", first.reason),
-                cause,
-            );
+            self.stall(key, first.offset, format!("{record} waits: {}", first.reason), cause);
             return Ok(Flow::Break(()));
         }
         let Some(dead_letters) = self.config.dead_letters() else {
