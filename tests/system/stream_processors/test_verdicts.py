@@ -25,7 +25,7 @@ ORDERS = "--input orders=orders.txt"
 APPLICATIONS = {
     "quix_exactly_once": (f"{ORDERS} --exactly-once counts {KILL}", python("quix_window.py", "exactly-once"), PASSES),
     "quix_at_least_once": (f"{ORDERS} --exactly-once counts {KILL}", python("quix_window.py", "at-least-once"), COUNTS_TWICE),
-    "faust": (f"{ORDERS} --exactly-once counts {KILL}", python("faust_table.py", "worker", "--without-web"), COUNTS_TWICE),
+    "faust": (f"{ORDERS} --instances 1 --exactly-once counts {KILL}", python("faust_table.py", "worker", "--without-web"), COUNTS_TWICE),
     "bytewax": (f"{ORDERS} --instances 1 --at-least-once counts {KILL}", python("bytewax_count.py"), PASSES),
     "bytewax_is_not_exact": (f"{ORDERS} --instances 1 --exactly-once counts {KILL}", python("bytewax_count.py"), COUNTS_TWICE),
     "kafka_streams": (f"--input numbers=numbers.txt --exactly-once counts {KILL} --only abort-input", KAFKA_STREAMS, PASSES),
