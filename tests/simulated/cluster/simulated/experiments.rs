@@ -159,6 +159,18 @@ fn the_detectors_timeout_decides_how_long_a_silent_leader_is_missed() {
     }
 }
 
+/// A turn takes over 150 ms, so an echo is later than the detector's timeout, while no node is silent for that long.
+#[test]
+fn starved_nodes_keep_their_leaders() {
+    let faults = [1, 2, 3].map(|node| format!("at 5s slow-node node={node} factor=150 for=12s")).join("\n");
+    let text =
+        text("", &("producer\n".repeat(7) + &faults)).replace("node count=3", "node count=3 turn=1ms input=100us");
+    let measured = experiment::measure(&text.parse().unwrap(), Span::milliseconds(200));
+    assert_eq!(measured.outcome.failure, None);
+    assert_between(&measured, "produce_max_ms", 500.0, 5_000.0);
+    assert_between(&measured, "elections", 0.0, 0.0);
+}
+
 #[test]
 fn a_request_timeout_may_be_shorter_than_the_usual_wait_of_a_fetch() {
     let mut plan = plan("", "");
