@@ -39,10 +39,12 @@ class Pgbench:
         command = [f"{self.database.programs}/pgbench", *words, self.database.url]
         subprocess.run(command, check=True, cwd=self.database.directory, env={"PGPASSWORD": PASSWORD})
 
-    def load(self):
+    def load(self, seconds):
         """Returns the end and the seconds of each transaction."""
-        self.run("--no-vacuum", "--client=4", f"--rate={PER_SECOND}", f"--time={SECONDS}", "--log")
-        lines = [line.split() for log in self.database.directory.glob("pgbench_log*") for line in log.read_text().splitlines()]
+        self.run("--no-vacuum", "--client=4", f"--rate={PER_SECOND}", f"--time={seconds}", "--log")
+        [log] = self.database.directory.glob("pgbench_log*")
+        lines = [line.split() for line in log.read_text().splitlines()]
+        log.unlink()
         # The second number includes the time by which a transaction began late.
         return [(int(line[4]), (int(line[2]) - int(line[6])) / 1e6) for line in lines]
 
@@ -58,10 +60,10 @@ class Transfers:
         database.sql(f"INSERT INTO accounts SELECT {number} id, 0, repeat('x', 60), NULL FROM {digits} ORDER BY id")
         database.sql("CREATE TABLE history (account int, amount decimal(12, 2))")
 
-    def load(self):
+    def load(self, seconds):
         rng, began, times = random.Random(1), time.time(), []
         with self.database.connect() as connection, connection.cursor() as cursor:
-            while (start := time.time()) < began + SECONDS:
+            while (start := time.time()) < began + seconds:
                 one, other, amount = rng.randrange(10**6), rng.randrange(20), rng.randrange(9999) / 100
                 cursor.execute("BEGIN")
                 cursor.execute("UPDATE accounts SET balance = balance + IF(id = %s, %s, -%s), changed = now(6) WHERE id IN (%s, %s)", [one, amount, amount, one, other])
@@ -72,6 +74,10 @@ class Transfers:
                 times.append((time.time(), time.time() - start))
                 time.sleep(max(0, began + len(times) / PER_SECOND - time.time()))
         return times
+
+
+def lag(worker):
+    return sum(it["lag"] for it in worker.rest("GET", "/connectors/copy/lag")[1])
 
 
 def checksum(database, table):
@@ -89,7 +95,14 @@ def test_a_loaded_database_is_copied(kind, server):
         cluster, source, target = (stack.enter_context(it) for it in (Kauri(), server(), server()))
         workers = [stack.enter_context(Worker(cluster, "distributed", "--group", "load")) for _ in range(2)]
         load, times, peaks, began = kind(source), [], [], time.time()
-        (loader := threading.Thread(target=lambda: times.extend(load.load()), daemon=True)).start()
+        is_verified = threading.Event()
+
+        def keep_loading():
+            times.extend(load.load(SECONDS))
+            while not is_verified.is_set():
+                times.extend(load.load(10))
+
+        (loader := threading.Thread(target=keep_loading, daemon=True)).start()
         workers[0].create("source", documented(load.source, url=source.url, tables=f"{load.schema}.*", topic_prefix="db", topic_creation_default_partitions=3))
         workers[0].create("copy", documented("copy", url=target.url, topics="", topics_regex=r"db\..*", table="", tasks_max=2))
 
@@ -120,8 +133,11 @@ def test_a_loaded_database_is_copied(kind, server):
         at(0.6, "kill the source's worker")
         kill("source")
         at(0.8, "verify under load")
+        # The sink writes most rows again after the restore, and `verify` rightly reports a copy that is far behind.
+        until("the sink has caught up under load", lambda: lag(workers[0]) < 50 * PER_SECOND, 300, 1)
         status, reports = workers[0].verify("source", "copy", wait=30)
         print(f"{time.time() - began:.0f} s:", {table: (report["rows"], report["changing"]) for table, report in reports.items()})
+        is_verified.set()
         assert status == 0 and f"{load.schema}.added" in reports, str(reports)[:3000]
         loader.join()
 
