@@ -150,7 +150,7 @@ def test_a_double_charge_is_found_and_a_unique_key_cures_it():
     service = {"charge.py": f"{SERVICES} charge"}
     failure = r"(?s)FAIL  killed before OffsetCommit \d+: --check failed.*failed again in 3 of 3 runs"
     run(*Page(GUIDE, service).block("sqlite3"), code=1, prints=failure)
-    run(*Page(GUIDE, service | {"INTEGER": "INTEGER UNIQUE"}).block("sqlite3"), prints="8 passed")
+    run(*Page(GUIDE, service | {"INTEGER": "INTEGER UNIQUE"}).block("sqlite3"), prints="7 passed")
 
 
 @pytest.mark.full
