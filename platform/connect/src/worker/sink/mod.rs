@@ -17,7 +17,7 @@ mod writes;
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_client::{ErrorKind, Event, NewTopic, Rebalance, Start, Str, Subscription};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub(crate) use self::topics::{Topics, topic_filter};
 use self::{
@@ -175,7 +175,7 @@ impl<'a, S: Sink> Running<'a, S> {
             }
             end = stall.resume_at.map_or(end, |at| at.min(end));
         }
-        self.report();
+        self.report(self.subscription.lag());
         let task = self.task;
         let stopping = task.stopping();
         let timer = sleep_until(end);
@@ -322,7 +322,8 @@ impl<'a, S: Sink> Running<'a, S> {
     async fn idle(&mut self) -> Result<Vec<Key>> {
         let mut moved = Vec::new();
         let Some(deadline) = self.retry_at.take() else { return Ok(moved) };
-        self.report();
+        let lag = timeout(TICK, self.fresh_lag()).await.ok().flatten();
+        self.report(lag.or(self.subscription.lag()));
         loop {
             for (topic, partition) in self.subscription.assignment() {
                 self.subscription.pause(&topic, partition).ok();
@@ -347,9 +348,25 @@ impl<'a, S: Sink> Running<'a, S> {
         Ok(moved)
     }
 
-    fn report(&self) {
-        let lag = self.subscription.lag().unwrap_or_default();
-        self.task.count(|counters| counters.lag = lag);
+    /// Asks the brokers, because a paused subscription fetches nothing, and so does not see its partitions grow.
+    async fn fresh_lag(&mut self) -> Option<u64> {
+        let admin = self.task.worker.client().admin();
+        let assignment = self.subscription.assignment();
+        let mut lag = 0;
+        for topic in self.topics.names.clone() {
+            for (index, log) in admin.offsets(&topic).await.ok()? {
+                let key = (topic.clone(), index);
+                if assignment.contains(&key) {
+                    let next = self.committed(&key).unwrap_or(log.start);
+                    lag += u64::try_from(log.end - next).unwrap_or(0);
+                }
+            }
+        }
+        Some(lag)
+    }
+
+    fn report(&self, lag: Option<u64>) {
+        self.task.count(|counters| counters.lag = lag.unwrap_or_default());
         let mut health = self.sink.as_ref().map(S::health).unwrap_or_default();
         health.warnings.extend(self.topics.warnings.iter().cloned());
         for stall in self.partitions.values().filter_map(|it| it.stall.as_ref()) {
