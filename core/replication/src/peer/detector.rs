@@ -97,7 +97,7 @@ struct Pair {
     echoed: Option<Ping>,
     /// The last time both directions were known to work. Before the first echo, the time when tracking began.
     confirmed_at: Monotonic,
-    /// When its newest frame arrived. Unlike the time in `heard`, a pause of this node moves it.
+    /// When the peer's last frame arrived, plus the time for which this node has been paused since.
     silent_since: Monotonic,
     /// Set after a connection was lost, until an echo shows that the peer is still reachable.
     reconnect: Option<Reconnect>,

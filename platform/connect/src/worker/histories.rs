@@ -273,7 +273,7 @@ impl<'a> Histories<'a> {
         }
     }
 
-    /// A connector that is created again has another one, so an old verdict does not count for it.
+    /// It changes when the connector is created again, so comparisons of the old connector do not count.
     fn suspicion_id(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();
         serde_json::json!(self.task.generation).to_string().hash(&mut hasher);

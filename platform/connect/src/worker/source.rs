@@ -18,7 +18,7 @@ use super::{
 use crate::{Error, HeldTable, Record, Result, Settings, Source, config::Checked};
 
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the record of a held table is tried again.
+/// The pause between attempts to send the refused record of a held table.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A source that was opened at the committed position.

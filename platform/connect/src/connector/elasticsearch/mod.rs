@@ -341,7 +341,7 @@ impl ElasticsearchSink {
             }
             Change::Upsert { .. } | Change::Delete { .. } => {}
         }
-        // As in Java, a whole event is a document, also that of a delete. Its tombstone follows.
+        // As in Java, a delete event is indexed like any other. The tombstone after it deletes the document.
         let is_delete = record.value.value.is_null();
         let id = match document_id(&record.key.value).filter(|_| !self.ignores_keys) {
             Some(id) => id,

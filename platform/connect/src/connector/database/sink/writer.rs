@@ -558,7 +558,7 @@ impl<D: Database> Writer<D> {
         };
         match emptied.await {
             Ok(()) => Ok(Written::through(record)),
-            // The truncation of the table that refers to this one may follow.
+            // A foreign key blocks this truncation. Wait, because the referring table may be truncated next.
             Err(Failure::Reference(why)) => {
                 self.database.run(D::ROLLBACK).await?;
                 let reason = format!("it empties {table} unless truncate.enabled is false, and {why}");
