@@ -94,6 +94,10 @@ func main() {
 			must(producer.ProduceSync(ctx, batch...).FirstErr())
 			expected[partition] = append(expected[partition], records(topic, number, way.name, partition)...)
 		}
+		if way.name == "acks-0" {
+			// With acks=0, the next producer could overtake the last records.
+			read(ctx, seeds, topic, kgo.NewOffset().AtStart(), 0, int64(len(expected[0])))
+		}
 		producer.Close()
 	}
 

@@ -57,13 +57,17 @@ public class Scenario {
                 IntStream.range(0, PARTITIONS).mapToObj(partition -> new TopicPartition(topic, partition)).toList();
         try (Admin admin = Admin.create(Map.of("bootstrap.servers", BOOTSTRAP))) {
             admin.createTopics(List.of(new NewTopic(topic, PARTITIONS, (short) 3))).all().get();
+            Map<TopicPartition, Long> start = new HashMap<>();
+            partitions.forEach(partition -> start.put(partition, 0L));
             for (int number = 0; number < WAYS.size(); number++) {
                 produce(topic, number);
+                if (WAYS.get(number).acks().equals("0")) {
+                    // With acks=0, the next producer could overtake the last records.
+                    read(start, (long) RECORDS * (number + 1));
+                }
             }
 
             long total = (long) RECORDS * WAYS.size();
-            Map<TopicPartition, Long> start = new HashMap<>();
-            partitions.forEach(partition -> start.put(partition, 0L));
             var found = read(start, total);
             for (TopicPartition partition : partitions) {
                 compare(partition, found.get(partition));

@@ -6,7 +6,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from harness import until
-from scenario import BOOTSTRAP, MODES, PARTITIONS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
+from scenario import BOOTSTRAP, MODES, PARTITIONS, RECORDS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
 
 
 def produce(topic, number, mode, compression, acks, idempotent):
@@ -71,8 +71,16 @@ def main():
     again = admin.create_topics([NewTopic(topic, num_partitions=PARTITIONS, replication_factor=3)])[topic].exception(30)
     check(again is not None and again.args[0].name() == "TOPIC_ALREADY_EXISTS", again)
 
+    reader = consumer()
+
+    def ends():
+        return {reader.get_watermark_offsets(TopicPartition(topic, it), timeout=30)[1] for it in range(PARTITIONS)}
+
     for number, (mode, compression, acks, idempotent) in enumerate(MODES):
         produce(topic, number, mode, compression, acks, idempotent)
+        # With acks=0, the next producer could overtake the last records.
+        until(f"the records of {mode}", lambda: ends() == {(number + 1) * RECORDS}, 30)
+    reader.close()
 
     for partition in range(PARTITIONS):
         found = read(topic, partition, OFFSET_BEGINNING)

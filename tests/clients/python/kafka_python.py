@@ -7,7 +7,7 @@ from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import NewTopic
 
 from harness import until
-from scenario import BOOTSTRAP, MODES, PARTITIONS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
+from scenario import BOOTSTRAP, MODES, PARTITIONS, RECORDS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
 
 SERVERS = BOOTSTRAP.split(",")
 
@@ -57,8 +57,12 @@ def main():
     admin = KafkaAdminClient(bootstrap_servers=SERVERS)
     admin.create_topics([NewTopic(name=topic, num_partitions=PARTITIONS, replication_factor=3)])
 
+    reader = KafkaConsumer(bootstrap_servers=SERVERS, group_id=None)
+    all_partitions = [TopicPartition(topic, partition) for partition in range(PARTITIONS)]
     for number, (mode, compression, acks, idempotent) in enumerate(MODES):
         produce(topic, number, mode, compression, acks, idempotent)
+        # With acks=0, the next producer could overtake the last records.
+        until(f"the records of {mode}", lambda: set(reader.end_offsets(all_partitions).values()) == {(number + 1) * RECORDS}, 30)
 
     total = len(expected(0))
     for partition in range(PARTITIONS):
@@ -67,8 +71,6 @@ def main():
         found = read(topic, partition, middle, total - middle)
         check([offset for offset, _ in found] == list(range(middle, total)), "reading from an offset")
 
-    reader = KafkaConsumer(bootstrap_servers=SERVERS, group_id=None)
-    all_partitions = [TopicPartition(topic, partition) for partition in range(PARTITIONS)]
     for wanted in (0, 1, total // 2, total - 1):
         times = {partition: START_MS + wanted * STEP_MS - STEP_MS // 2 for partition in all_partitions}
         offsets = [found.offset for found in reader.offsets_for_times(times).values()]
