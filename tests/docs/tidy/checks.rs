@@ -68,3 +68,12 @@ fn every_check_is_run_by_the_gate_or_the_rotation() {
         assert!(names.insert(name.clone()), "two checks have the name {name}");
     }
 }
+
+#[test]
+fn no_check_has_the_name_of_another_lane() {
+    let checks = checks();
+    for Check { name, lane, .. } in &checks {
+        let is_other_lane = name != lane && checks.iter().any(|other| other.lane == *name);
+        assert!(!is_other_lane, "the lane {name} would also run the check {name}");
+    }
+}
