@@ -237,6 +237,9 @@ impl Broker {
             Issuer::LogRead(reader) => {
                 self.with_storage(|storage, host| storage.on_log_read(host, now, reader, id, result))?;
             }
+            Issuer::KeptFiles | Issuer::Reserve => {
+                self.with_storage(|storage, host| storage.on_kept_files_result(host, now, id, result))?;
+            }
             Issuer::Removal => self.storage.on_removal_result(id, result)?,
             Issuer::CheckpointReader | Issuer::Quarantine => self.repair.on_quarantine_read(id, &result),
             Issuer::PreviousFiles => self.repair.finish_leftover_removal(host!(self, repair), &result)?,
@@ -662,9 +665,10 @@ impl Broker {
     }
 
     fn apply(&mut self, now: Now, id: GroupId, own: ReplicaId, entry: &Entry) -> Result<(), PoisonEntry> {
+        let kept = self.replicas.keep_entry(self.cluster.image(), id, entry.index);
         let machine = self.replicas.machine_mut(id).expect("a group that applies entries is hosted here");
         let poison = self.config.poison.as_ref();
-        let applied = match self.storage.appending(machine, |machine| machine.apply(now, entry, poison)) {
+        let applied = match self.storage.appending(machine, |machine| machine.apply(now, entry, kept, poison)) {
             Ok(applied) => applied,
             Err(ApplyFailure::PoisonEntry(poisonous)) => return Err(poisonous),
             Err(ApplyFailure::Exit(exit)) => {

@@ -486,6 +486,14 @@ impl Shard {
         }
     }
 
+    /// The logs of the node's partitions, for the simulator's checks.
+    pub fn logs(&self) -> Vec<&crate::log::segment::PartitionLog> {
+        match &self.phase {
+            Phase::Running(broker) => broker.replicas.values().filter_map(|it| Some(&it.partition()?.log)).collect(),
+            Phase::Starting(_) | Phase::Over(_) => Vec::new(),
+        }
+    }
+
     /// The running broker, for tests/simulated/cluster.
     #[cfg(feature = "simulation")]
     pub fn broker_mut(&mut self) -> Option<&mut Broker> {

@@ -82,6 +82,15 @@ pub(crate) fn open_direct(path: &Path) -> io::Result<File> {
     opened
 }
 
+/// Reserves blocks for the first `size` bytes of a file without writing them. False if the file system cannot do that.
+pub(crate) fn allocate(file: &File, size: u64) -> io::Result<bool> {
+    match retry_on_intr(|| rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, size)) {
+        Ok(()) => Ok(true),
+        Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS, Errno::INVAL].contains(&error) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Reads into the spare capacity of `bytes`, and returns how many bytes it appended.
 pub(crate) fn read_appending(file: &File, bytes: &mut Vec<u8>, offset: u64) -> io::Result<usize> {
     Ok(retry_on_intr(|| pread(file, spare_capacity(bytes), offset))?)

@@ -129,6 +129,10 @@ impl Core for Shard {
         Self::states(self)
     }
 
+    fn logs(&self) -> Vec<&kauri_core::log::segment::PartitionLog> {
+        Self::logs(self)
+    }
+
     fn placement_counts(&self) -> PlacementCounts {
         Self::placement_counts(self)
     }

@@ -134,6 +134,7 @@ fn not_checked<C: Core>(world: &World<C>, healed: bool) -> Vec<String> {
 
 /// Checks that all segments are intact and equal across replicas. Call once repairs have had time to finish.
 fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure> {
+    (0..world.plan.nodes.len()).try_for_each(|node| world.check_references(node))?;
     let is_gone = |node, group, before| world.has_deleted(node, group, before);
     check::equal_segment_bytes::check(world.nodes_with_intact_wal().map(|node| (node, world.disk(node))), &is_gone)?;
     if healed {

@@ -12,8 +12,11 @@ use kauri::{
     identity_file,
 };
 use kauri_core::{
-    io::{Directory, Exit, FileName},
-    log::identity::Identity,
+    io::{Directory, DiskAction, DiskError, DiskOutput, Exit, FileName},
+    log::{
+        identity::Identity,
+        segment::{SegmentRead, Step},
+    },
 };
 
 use crate::failure::Failure;
@@ -70,7 +73,7 @@ impl NodeDirectory {
     }
 
     /// The next bytes of an open file; fewer than asked for at its end.
-    pub(super) fn read_next(&self, name: FileName, file: &mut File, bytes: usize) -> Result<Vec<u8>, Failure> {
+    fn read_next(&self, name: FileName, file: &mut File, bytes: usize) -> Result<Vec<u8>, Failure> {
         let mut read = Vec::with_capacity(bytes);
         match file.take(bytes as u64).read_to_end(&mut read) {
             Ok(_) => Ok(read),
@@ -83,6 +86,29 @@ impl NodeDirectory {
         match file.seek(SeekFrom::Start(at)) {
             Ok(_) => self.read_next(name, file, bytes),
             Err(error) => Err(Failure::File { path: self.path().join(name.path()), error }),
+        }
+    }
+
+    /// Reads a part of a segment, from its own file or from the WAL files that it refers to.
+    pub(super) fn read_segment(&self, mut read: SegmentRead) -> Result<Bytes, Failure> {
+        let mut results = Vec::new();
+        loop {
+            let actions = match read.advance(std::mem::take(&mut results)) {
+                Step::Disk(actions) => actions,
+                Step::Done(Ok(DiskOutput::Read(bytes))) => return Ok(bytes),
+                Step::Done(_) => return Ok(Bytes::new()),
+            };
+            for action in actions {
+                let DiskAction::Read { file: name, offset, length } = action else {
+                    unreachable!("a read changes nothing")
+                };
+                if self.exists(name) {
+                    let (mut file, _) = self.open_file(name)?;
+                    results.push(Ok(DiskOutput::Read(self.read_at(name, &mut file, offset, length)?.into())));
+                } else {
+                    results.push(Err(DiskError::NotFound));
+                }
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use kauri_core::{
             Finding, checkpoint,
             wal::{WalItemKind, damage},
         },
-        segment::{CompactedCheck, LogImage, SegmentCheck},
+        segment::{CompactedCheck, LogImage, SegmentCheck, SegmentId, SegmentRead, listed_bytes},
     },
 };
 use serde_json::{Value, json};
@@ -171,17 +171,17 @@ fn check_group(
         let file = |kind| FileName::Segment { group, base, kind };
         let (log, side) = (file(SegmentFile::Log), file(SegmentFile::Checksums));
         let side = node.exists(side).then(|| read(node, side, checked, progress)).transpose()?;
-        let mut opened = if node.exists(log) { Some(node.open_file(log)?) } else { None };
-        let length = opened.as_ref().map(|(_, length)| *length);
+        let length_of = |name| node.exists(name).then(|| node.open_file(name).map(|(_, length)| length)).transpose();
+        let reference_bytes = length_of(file(SegmentFile::References))?;
+        let listed = reference_bytes.map_or(0, listed_bytes);
+        let length = length_of(log)?.map(|length| length.max(listed));
         let mut check = SegmentCheck::new(group, base, side.as_deref(), length, named);
         progress.show(checked.files, log);
-        while let Some((_, bytes)) = check.wanted() {
-            // The check requests chunks sequentially from the start.
-            let (file, _) = opened.as_mut().expect("the verifier reads only files that exist");
-            check.chunk(&node.read_next(log, file, bytes)?);
+        while let Some((offset, bytes)) = check.wanted() {
+            check.chunk(&node.read_segment(SegmentRead::new(SegmentId { group, base }, listed, offset, bytes))?);
             checked.bytes += bytes as u64;
         }
-        checked.files += u64::from(opened.is_some());
+        checked.files += u64::from(length.is_some()) + u64::from(reference_bytes.is_some());
         findings.extend(check.finish());
     }
     Ok(findings)

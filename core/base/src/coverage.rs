@@ -218,6 +218,18 @@ sites! {
         PageAdded = "page-added",
         /// A read gets batches from the tier.
         RemoteRead = "remote-read",
+        /// A flush stores where its batches are in the WAL, instead of the batches.
+        FlushRefers = "flush-refers",
+        /// A read gathers batches from WAL files.
+        ReferencesRead = "references-read",
+        /// A start cuts off reference lists that its checkpoint does not know.
+        ReferencesCut = "references-cut",
+        /// Chunks are copied from a kept WAL file into their segment.
+        ChunksCopied = "chunks-copied",
+        /// A kept WAL file is freed.
+        KeptFileFreed = "kept-file-freed",
+        /// A full disk makes a node give up its reserve.
+        ReserveSpent = "reserve-spent",
     }
 }
 
@@ -306,14 +318,24 @@ sites! {
         TierBlock = "tier-block",
         /// The cache of the tier.
         TierCache = "tier-cache",
+        /// The chunks that one reference list covers. Like a chunk, it is part of the format.
+        SegmentStripe = "segment-stripe",
+        /// The shortest run of a partition's bytes that may stay in the WAL.
+        LongRun = "long-run",
+        /// The bytes per second from which long runs stay in the WAL.
+        WalLoad = "wal-load",
+        /// The seconds for which a mostly dead WAL file is kept.
+        CopyDelay = "copy-delay",
     }
 }
 
 impl Limit {
-    /// In bytes, except for the buckets and the page.
+    /// In bytes, unless the limit names another unit.
     fn small(self) -> usize {
         match self {
-            Self::SpillBuckets => 2,
+            Self::LongRun => 0,
+            Self::SpillBuckets | Self::SegmentStripe | Self::CopyDelay => 2,
+            Self::WalLoad => 16 << 10,
             Self::InlineImage | Self::PeerFrame | Self::RaftLane | Self::CutPage => 256,
             Self::CheckpointWrite | Self::TailKept | Self::Apply | Self::CompactionWrite => 1 << 10,
             Self::CheckpointRead | Self::CompactionRead | Self::SearchTurn | Self::TransferDelta => 4 << 10,

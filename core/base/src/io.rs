@@ -80,6 +80,13 @@ crate::record! {
     }
 }
 
+impl DiskSpace {
+    /// Whether less than a fifth is free.
+    pub fn is_short(self) -> bool {
+        self.free_bytes < self.total_bytes / 5
+    }
+}
+
 /// How soon `Shard::poll` must follow an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
@@ -295,6 +302,10 @@ pub enum Issuer {
     PreviousFiles,
     /// Writes and lists `diverged/`.
     DivergedFiles,
+    /// Copies records out of kept WAL files.
+    KeptFiles,
+    /// Allocates and removes [`FileName::Reserve`].
+    Reserve,
     ValidationJob,
     CompactionJob,
     UploadJob,
@@ -356,6 +367,9 @@ pub enum DiskAction {
     /// Create a file of `size` zero bytes, really written, not sparse; an existing file of that name is overwritten.
     /// Not durable before a `Sync` of the file and a `SyncDirectory` of its directory.
     Create { file: FileName, size: u64 },
+    /// Like `Create`, but the blocks are only reserved (fallocate), so their first write also changes metadata. An
+    /// existing file may keep its contents.
+    Allocate { file: FileName, size: u64 },
     /// Write the slices consecutively from `offset`, creating or extending the file if needed. A partial write to an
     /// unreadable page (4 KiB) succeeds: the rest of the page then reads as zeros, and the file may end with the page.
     Write { file: FileName, offset: u64, slices: Vec<Bytes> },
@@ -458,6 +472,8 @@ pub enum FileName {
     /// `diverged/<group>-<replica>-<from>-<to>.rest`: a discarded replica's unapplied batches, or its state if it has
     /// no records.
     Diverged(DiscardedReplica),
+    /// `reserve`: room for copying records out of kept WAL files on a full disk. It has no contents.
+    Reserve,
 }
 
 /// A replica that was discarded because its history differed from that of its group.
@@ -471,13 +487,15 @@ pub struct DiscardedReplica {
     pub to: u64,
 }
 
-/// The two files of a segment.
+/// The files of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SegmentFile {
     /// `.log`: record batches back to back, in Kafka's format.
     Log,
     /// `.crc`: a CRC-32C and an index entry for each finished chunk of raw bytes.
     Checksums,
+    /// `.ref`: where the WAL has the bytes that the `.log` lacks. Most segments have none.
+    References,
 }
 
 impl Directory {
@@ -511,7 +529,7 @@ impl Directory {
 impl FileName {
     pub fn directory(self) -> Directory {
         match self {
-            Self::Identity | Self::IdentityNew => Directory::Root,
+            Self::Identity | Self::IdentityNew | Self::Reserve => Directory::Root,
             Self::Wal(_) => Directory::Wal,
             Self::Checkpoint(_) => Directory::Checkpoints,
             Self::Image { .. } => Directory::Images,
@@ -525,6 +543,7 @@ impl FileName {
         match self {
             Self::Identity => "identity".to_owned(),
             Self::IdentityNew => "identity.new".to_owned(),
+            Self::Reserve => "reserve".to_owned(),
             Self::Wal(sequence) => format!("{:016}.wal", sequence.0),
             Self::Checkpoint(number) => format!("{:016}.checkpoint", number.0),
             Self::Image { group, checkpoint } => format!("{:020}-{:016}.image", group.0, checkpoint.0),
@@ -549,6 +568,7 @@ impl FileName {
         let file = match directory {
             Directory::Root if name == "identity" => Self::Identity,
             Directory::Root if name == "identity.new" => Self::IdentityNew,
+            Directory::Root if name == "reserve" => Self::Reserve,
             Directory::Root | Directory::Groups => return None,
             Directory::Wal if extension == "wal" => Self::Wal(FileSequence(number(16)?)),
             Directory::Wal => return None,
@@ -586,6 +606,7 @@ impl SegmentFile {
         match self {
             Self::Log => "log",
             Self::Checksums => "crc",
+            Self::References => "ref",
         }
     }
 
@@ -593,6 +614,7 @@ impl SegmentFile {
         match extension {
             "log" => Some(Self::Log),
             "crc" => Some(Self::Checksums),
+            "ref" => Some(Self::References),
             _ => None,
         }
     }
@@ -642,7 +664,9 @@ mod tests {
         let files = [
             FileName::Identity,
             FileName::IdentityNew,
+            FileName::Reserve,
             FileName::Wal(FileSequence(17)),
+            FileName::Segment { group, base: Offset(7), kind: SegmentFile::References },
             FileName::Checkpoint(CheckpointNumber(18)),
             FileName::Image { group, checkpoint: CheckpointNumber(19) },
             FileName::Diverged(DiscardedReplica { group, replica: ReplicaId(4), from: 100, to: 150 }),

@@ -98,6 +98,19 @@ pub fn segment_chunk_bytes() -> usize {
     crate::limit!(SegmentChunk, SEGMENT_CHUNK_BYTES)
 }
 
+/// The part of a segment that one reference list covers: whole chunks. Part of the format.
+#[inline]
+pub fn segment_stripe_bytes() -> usize {
+    segment_chunk_bytes() * crate::limit!(SegmentStripe, 8)
+}
+
+/// The shortest *run*, the bytes of one partition in one WAL write, that may stay in the WAL. Shorter runs would cost
+/// too many operations to read.
+#[inline]
+pub fn long_run_bytes() -> usize {
+    crate::limit!(LongRun, 32 << 10)
+}
+
 /// Bounds the bytes ever written to a partition. No disk reaches it.
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
 /// Kafka's default of producer.id.expiration.ms.

@@ -109,6 +109,29 @@ impl EntryFile {
     }
 }
 
+/// The WAL files from `first` to `last`, both included. Some of them may not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileRange {
+    pub first: FileSequence,
+    pub last: FileSequence,
+}
+
+impl FileRange {
+    pub fn of(file: FileSequence) -> Self {
+        Self { first: file, last: file }
+    }
+
+    /// The smallest range that contains both.
+    #[must_use]
+    pub fn join(self, other: Self) -> Self {
+        Self { first: self.first.min(other.first), last: self.last.max(other.last) }
+    }
+
+    pub fn contains(self, file: FileSequence) -> bool {
+        self.first <= file && file <= self.last
+    }
+}
+
 /// The location of an entry's payload on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryLocation {

@@ -175,7 +175,7 @@ impl Controller {
         let replicas =
             replicas.map(|(id, replica)| (*id, replica.partition().map_or(0, |partition| partition.log.kept_bytes())));
         let load = Load {
-            disk: host.storage.disk_space(),
+            disk: host.storage.reclaimable_space(),
             is_deleting: host.storage.pending_removals() > 0,
             replicas: replicas.collect(),
         };

@@ -472,7 +472,7 @@ impl<'a> QuorumLossRecovery<'a> {
 fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data: Bytes) -> Result<(), RebuildError> {
     let EntryRead { index, term, .. } = *read;
     let header = CommandHeader::decode(context).map_err(|error| RebuildError::Command { index, error })?;
-    match replica.machine.apply(now, &Entry { index, term, header, data }, None) {
+    match replica.machine.apply(now, &Entry { index, term, header, data }, None, None) {
         Ok(_) => Ok(()),
         Err(ApplyFailure::Exit(exit)) => Err(RebuildError::Apply(exit)),
         Err(ApplyFailure::PoisonEntry(poisonous)) => Err(RebuildError::PoisonEntry { index, what: poisonous.what }),

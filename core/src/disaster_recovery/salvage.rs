@@ -51,6 +51,7 @@ impl Cut {
                 FileName::Wal(_)
                 | FileName::Identity
                 | FileName::IdentityNew
+                | FileName::Reserve
                 | FileName::Checkpoint(_)
                 | FileName::Image { .. }
                 | FileName::Diverged(_)
@@ -98,6 +99,7 @@ impl Cut {
             action @ (DiskAction::Read { .. }
             | DiskAction::List { .. }
             | DiskAction::Create { .. }
+            | DiskAction::Allocate { .. }
             | DiskAction::Write { .. }
             | DiskAction::Sync { .. }
             | DiskAction::SyncDirectory { .. }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a file in `previous/` is kept while it may be the last copy. A partition's files are deleted once a
 //! leader contacts the new replica, which proves that the group has a majority without the old replica. The remaining
-//! files are deleted once all local replicas vote again.
+//! files are deleted once all local replicas vote again, or have all been contacted while the disk is short of room.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,7 +11,7 @@ use slog::{info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskAction, DiskOperation, DiskResult, Effects, Exit, Issuer, OperationIds, PreviousFiles},
+    io::{DiskAction, DiskOperation, DiskResult, DiskSpace, Effects, Exit, Issuer, OperationIds, PreviousFiles},
     log::identity::DirectoryState,
     process::cluster_survives_loss,
     replicas::{Replica, has_majority_without},
@@ -47,7 +47,7 @@ impl Repair {
     /// Deletes `previous/` once all local replicas have caught up. Called periodically.
     pub(crate) fn remove_leftovers_if_refilled(&mut self, host: &mut Host<'_>) {
         if host.process.identity().has_previous_files && self.leftovers.queue.is_empty() && self.is_filled(host) {
-            info!(host.logger, "all replicas have caught up: removing the files of the previous incarnation");
+            info!(host.logger, "all replicas are replaced: removing the files of the previous incarnation");
             self.leftovers.queue.push_back(PreviousFiles::RemoveAll);
         }
     }
@@ -61,13 +61,16 @@ impl Repair {
             let replica = host.replicas.get(group);
             replica.is_some_and(|replica| replica.group.membership().voters.contains(&replica.group.replica()))
         };
+        // Kept WAL files hold most records, and must make room for the new replicas.
+        let is_short = host.storage.disk_space().is_some_and(DiskSpace::is_short);
+        let is_replaced = |group: &GroupId| votes(group) || is_short && self.leftovers.groups.contains(group);
         let mut own = host.cluster.image().partitions().filter(|partition| partition.is_on(host.config.node));
         // The old files may be among the last copies of a partition that was moving away.
         let mut moves = host.cluster.moving_partitions().filter_map(|partition| partition.moving.as_ref());
         host.cluster.controller_client().is_registered()
             && is_member(&GroupId::METADATA)
             && !moves.any(|moving| moving.from.contains(&host.config.node))
-            && own.all(|partition| votes(&partition.group))
+            && own.all(|partition| is_replaced(&partition.group))
     }
 
     /// Records in the identity file whether some group has no majority without this node. Start-up uses that flag if

@@ -19,7 +19,11 @@ use crate::{
     coordinator::{AnyOutput, AnyState, REGISTRY},
     ids::{FeatureLevel, LogIndex, MachineKind, Term},
     io::Exit,
-    log::segment::PartitionLog,
+    log::{
+        record::{EntryFile, EntryLocation},
+        segment::{Extent, PartitionLog, Place},
+        wal::Wal,
+    },
     metadata::MetadataState,
     partition::PartitionState,
     time::Now,
@@ -135,11 +139,23 @@ impl<P: BorrowMut<PartitionState>> Machine<P> {
 impl Machine {
     /// Applies an entry, and appends the batches that a partition accepts to its log.
     /// `poison`: see [`NodeConfig::poison`](crate::config::NodeConfig::poison).
-    pub(crate) fn apply(&mut self, now: Now, entry: &Entry, poison: Option<&Bytes>) -> Result<Applied, ApplyFailure> {
+    /// `kept`: see [`keep_data`].
+    pub(crate) fn apply(
+        &mut self,
+        now: Now,
+        entry: &Entry,
+        kept: Option<Extent>,
+        poison: Option<&Bytes>,
+    ) -> Result<Applied, ApplyFailure> {
         let mut applied = self.apply_to_state(entry, poison)?;
         if let (Self::Partition(partition), Applied::Partition(out)) = (self, &mut applied) {
             for batch in out.batches.drain(..) {
-                partition.log.append(now.monotonic, batch).map_err(|damage| ApplyFailure::Exit(damage.into()))?;
+                let body = kept.and_then(|kept| extent_of(&batch.body, &entry.data, kept));
+                let place = body.map(|extent| Place { extent, applied_at: now.wall });
+                partition
+                    .log
+                    .append_placed(now.monotonic, batch, place)
+                    .map_err(|damage| ApplyFailure::Exit(damage.into()))?;
             }
             // Compare with the applied offset: after a snapshot transfer, the log may hold unapplied batches.
             assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and log offsets agree");
@@ -173,6 +189,21 @@ impl Machine {
     pub(crate) fn coordinator(&self) -> Option<&dyn AnyState> {
         if let Self::Coordinator(state) = self { Some(&**state) } else { None }
     }
+}
+
+/// Has the WAL keep the data of a durable entry, so that a segment may refer to it. `None` if it is not in the WAL.
+pub(crate) fn keep_data(wal: &mut Wal, location: EntryLocation) -> Option<Extent> {
+    let EntryFile::Wal(file) = location.file else { return None };
+    let offset = location.offset + u64::from(location.context_length);
+    wal.keep(file).then_some(Extent { file, offset, length: location.data_length })
+}
+
+/// Where `part` lies if `data` lies at `extent`. `None` unless it is a slice of `data`, as with a transaction marker.
+fn extent_of(part: &[u8], data: &[u8], extent: Extent) -> Option<Extent> {
+    assert_eq!(data.len(), extent.length as usize, "the WAL has the data of an entry as it is applied");
+    let start = part.as_ptr().addr().checked_sub(data.as_ptr().addr())?;
+    let is_slice = !part.is_empty() && start + part.len() <= data.len();
+    is_slice.then(|| Extent { offset: extent.offset + start as u64, length: part.len() as u32, ..extent })
 }
 
 fn output_of<M: StateMachine>(state: &mut M, entry: &Entry) -> OutputOf<M> {

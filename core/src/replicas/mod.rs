@@ -38,7 +38,7 @@ pub(crate) use self::{
     campaigns::is_electable,
     in_sync::{TRANSFERS_MAX, can_take_over, in_sync, is_moving, is_quorum, is_replicating, is_within_lag},
     lifecycle::{first_start, has_majority_without, settings},
-    machine::{Applied, ApplyFailure, Machine, Partition, PoisonEntry, State, encode_image, entry_of},
+    machine::{Applied, ApplyFailure, Machine, Partition, PoisonEntry, State, encode_image, entry_of, keep_data},
     proposals::Proposal,
     recovery::{QuarantineState, ReplayFailure, Transferred, end_of, log_bounds},
     replica::{ProposalOrigin, Replica},

@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 
 use slog::{debug, warn};
 
-use super::{Replicas, recovery::QuarantineState};
+use super::{Replicas, machine::keep_data, recovery::QuarantineState};
 use crate::{
-    ids::{CheckpointNumber, FileSequence, GroupId, Offset, OperationId, ReplicaId, WriteNumber},
+    ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, Offset, OperationId, ReplicaId, WriteNumber},
     io::{DiskResult, Effects, Exit, OperationIds, Urgency},
     log::{
         checkpoint::{CheckpointDone, GroupSection, MachineImage, PlacedEntry},
         record::{EntryFile, WalEvent, WalRecord},
+        segment::Extent,
+        wal::Referring,
     },
+    metadata::MetadataImage,
     replication::group::SectionParts,
     time::Now,
 };
@@ -131,6 +134,33 @@ impl Replicas {
         }
     }
 
+    /// Where the WAL has the data of an entry that is about to be applied, if its batches should stay there.
+    pub(crate) fn keep_entry(&mut self, image: &MetadataImage, id: GroupId, index: LogIndex) -> Option<Extent> {
+        if !self.wal.is_referred_to() {
+            return None;
+        }
+        let (topic, _) = image.topic_of_group(id)?;
+        let replica = &self.replicas[&id];
+        // People erase personal data with tombstones, so it must not linger in a kept file.
+        if topic.configs.compacts() || replica.partition().is_none() {
+            return None;
+        }
+        keep_data(&mut self.wal, replica.group.location_of(index)?)
+    }
+
+    pub(crate) fn set_referring(&mut self, referring: Referring) {
+        self.wal.set_referring(referring);
+    }
+
+    pub(crate) fn free_kept_file(&mut self, file: FileSequence) {
+        self.wal.free_kept(file);
+    }
+
+    /// Has a file removed instead of recycled, once it is free.
+    pub(crate) fn avoid_wal_file(&mut self, file: FileSequence) {
+        self.wal.avoid(file);
+    }
+
     /// Releases the WAL files before `wal`. `carried` says where the newest checkpoint stores their unapplied entries.
     pub(crate) fn release_files(
         &mut self,
@@ -146,6 +176,9 @@ impl Replicas {
                 }
             }
             group.release(&is_released);
+            if let Some(partition) = replica.machine.partition_mut() {
+                partition.log.forget_places_before(wal);
+            }
         }
         if wal > self.wal.oldest_file() {
             debug!(self.logger, "the write-ahead log is released"; "before" => wal.0);

@@ -240,6 +240,7 @@ impl Candidates {
                         FileName::Checkpoint(number) => Some(number),
                         FileName::Identity
                         | FileName::IdentityNew
+                        | FileName::Reserve
                         | FileName::Wal(_)
                         | FileName::Image { .. }
                         | FileName::Diverged(_)
@@ -260,6 +261,7 @@ impl Candidates {
                         FileName::Wal(sequence) => Some(sequence),
                         FileName::Identity
                         | FileName::IdentityNew
+                        | FileName::Reserve
                         | FileName::Checkpoint(_)
                         | FileName::Image { .. }
                         | FileName::Diverged(_)

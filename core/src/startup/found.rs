@@ -13,7 +13,7 @@ use crate::{
     io::{Exit, FileName},
     log::{
         checkpoint::{Checkpoint, CheckpointDone, FoundSection, GroupSection, MachineImage, Quarantine},
-        record::{EntryFile, EntryLocation, PayloadState, RecoveredRecord, WalRecord},
+        record::{EntryFile, EntryLocation, FileRange, PayloadState, RecoveredRecord, WalRecord},
         segment::{LogImage, LogImageError, LogSettings},
     },
     metadata::GroupCreation,
@@ -107,6 +107,19 @@ impl RecoveredGroups {
 
     pub(super) fn newest_checkpoint(&self) -> CheckpointNumber {
         self.done.iter().map(|done| done.number).max().unwrap_or_default()
+    }
+
+    /// The WAL files that the images refer to, also those in the `deferred` records that are not added yet.
+    pub(super) fn referenced_files<'a>(&self, deferred: impl Iterator<Item = &'a WalRecord>) -> Option<FileRange> {
+        let restored =
+            self.groups.values().filter_map(|group| group.restored.as_ref()?.log.as_ref()?.referenced_files());
+        // A record that cannot be decoded fails the start when it is added.
+        let switched = deferred.filter_map(|record| {
+            let WalRecord::Switch { state, .. } = record else { return None };
+            let (section, _) = GroupSection::decode(state).ok()?;
+            LogImage::decode(section.log?.concat().into()).ok()?.referenced_files()
+        });
+        restored.chain(switched).reduce(FileRange::join)
     }
 
     /// Processes the next record of the WAL. Payloads are dropped: a replay reads them again.

@@ -291,7 +291,8 @@ impl Startup {
                         return Ok(None);
                     }
                     let needed_from = base.candidate.needed_from();
-                    Stage::Opening { opening: Box::new(recovery.open(needed_from)), base }
+                    let referenced = base.found.referenced_files(recovery.deferred_records());
+                    Stage::Opening { opening: Box::new(recovery.open(needed_from, referenced)), base }
                 }
                 Stage::Opening { mut opening, mut base } => {
                     let mut records: Vec<RecoveredRecord> = Vec::new();

@@ -18,10 +18,10 @@ use crate::{
     log::{
         record::{EntryKind, EntryLocation, EntryRecord, PayloadState, WalRecord},
         recovery::{Progress, Recovered, Replay},
-        segment::PartitionLog,
+        segment::{Extent, PartitionLog},
         wal::Wal,
     },
-    replicas::{ApplyFailure, Machine, Partition, QuarantineState, ReplayFailure, Replica, State, entry_of},
+    replicas::{ApplyFailure, Machine, Partition, QuarantineState, ReplayFailure, Replica, State, entry_of, keep_data},
     replication::group::{Group, InlineEntry, Payload},
     rng::Rng,
     storage::{HasLog, LogWriter},
@@ -108,7 +108,8 @@ impl Replaying {
                     data_crc: None,
                 };
                 let build = (self.build.as_str(), self.poison.as_ref());
-                self.writer.appending(group, |(found, machine)| apply(now, build, found, machine, record, location))?;
+                self.writer
+                    .appending(group, |(found, machine)| apply(now, build, found, machine, record, location, None))?;
             }
         }
         Ok(())
@@ -144,7 +145,10 @@ impl Replaying {
             if is_here && recovered.write > group.0.write {
                 self.writer.wake(record.group);
                 let build = (self.build.as_str(), self.poison.as_ref());
-                self.writer.appending(group, |(found, machine)| apply(now, build, found, machine, record, location))?;
+                let refers = group.log().is_some_and(|log| log.has_cut_references());
+                let kept = if refers { keep_data(wal, location) } else { None };
+                self.writer
+                    .appending(group, |(found, machine)| apply(now, build, found, machine, record, location, kept))?;
             }
         }
         match progress {
@@ -192,6 +196,7 @@ fn apply(
     machine: &mut Machine,
     record: EntryRecord,
     location: EntryLocation,
+    kept: Option<Extent>,
 ) -> Result<(), Exit> {
     let start = &mut found.start;
     if record.index <= start.applied || !start.log.holds(record.index, record.term, location) {
@@ -210,7 +215,7 @@ fn apply(
                 // The tail may keep the batch, which must not keep the whole read buffer.
                 let Payload { context, data } = Payload { context: record.context, data: record.data }.detached();
                 let met = match entry_of(index, term, &context, data.clone()) {
-                    Ok(entry) => match machine.apply(now, &entry, poison) {
+                    Ok(entry) => match machine.apply(now, &entry, kept, poison) {
                         Ok(_) => None,
                         Err(ApplyFailure::PoisonEntry(poisonous)) => {
                             Some(ReplayFailure { poisonous, is_intact: false })

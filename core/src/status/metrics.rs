@@ -396,6 +396,7 @@ fn measure_storage(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         let bytes: usize = bytes;
         memory.add([("holds", holds.into())], bytes as f64);
     }
+    let kept = broker.storage.counts().kept;
     families.extend([
         writes,
         Family::single(
@@ -406,8 +407,24 @@ fn measure_storage(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         ),
         gauge(
             "kauri_wal_disk_bytes",
-            "What the files of the write-ahead log take.",
+            "What the files of the write-ahead log take, except the kept ones.",
             broker.replicas.wal().disk_bytes(),
+        ),
+        gauge(
+            "kauri_wal_kept_bytes",
+            "What the old WAL files take that hold records in place of their segments.",
+            kept.kept_bytes,
+        ),
+        gauge(
+            "kauri_wal_dead_bytes",
+            "An estimate of the kept bytes that no segment needs. They are freed when room is short.",
+            kept.dead_bytes,
+        ),
+        Family::single(
+            Counter,
+            "kauri_wal_copied_bytes_total",
+            "Bytes copied from kept WAL files into segments.",
+            kept.copied_bytes as f64,
         ),
         Family::single(
             Gauge,

@@ -78,6 +78,8 @@ struct TrackedLog {
     unsynced: u64,
     extra_segments: usize,
     is_writing: bool,
+    /// A consumer has fallen behind the batches in memory.
+    had_disk_fetch: bool,
 }
 
 impl FlushScheduler {
@@ -226,6 +228,18 @@ impl FlushScheduler {
     /// When the last batch of a log came; `None` if it holds nothing.
     pub(super) fn last_append(&self, group: GroupId) -> Option<Monotonic> {
         self.logs.get(&group).map(|tracked| tracked.appended)
+    }
+
+    pub(super) fn note_disk_fetch(&mut self, group: GroupId) {
+        if let Some(tracked) = self.logs.get_mut(&group) {
+            tracked.had_disk_fetch = true;
+        }
+    }
+
+    /// The memory that a log may hold for a consumer which has fallen behind. All logs share a quarter of the budget.
+    pub(super) fn room_for_consumers(&self, group: GroupId) -> usize {
+        let tracked = self.logs.get(&group).filter(|tracked| tracked.had_disk_fetch);
+        tracked.map_or(0, |tracked| (self.budget / 4).saturating_sub(self.memory - tracked.memory))
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {

@@ -3,7 +3,7 @@
 //!
 //! Each kind of work has an owner in its own file, which holds its schedule and finishes its own reads. [`Storage`]
 //! only routes between them. They share the [`Queues`], reach the rest of the node through a [`Host`] and report
-//! [`StorageEvent`]s. A [`PartitionLog`](crate::log::segment::PartitionLog) is stored with the partition's state, so
+//! [`StorageEvent`]s. A [`PartitionLog`] is stored with the partition's state, so
 //! that apply changes both at once.
 //!
 //! Start-up and `kauri recover` have no peers or clients, and use only [`OpeningLogs`] and [`LogWriter`].
@@ -20,16 +20,19 @@ mod entry_reads;
 mod flush_scheduler;
 mod frames;
 mod index_cache;
+mod kept_files;
 mod move_budget;
 mod opening;
 mod queues;
 mod reads;
+mod referenced_reads;
 mod removals;
 mod retention;
 mod scrub;
 mod searches;
 mod segment_repair;
 mod small_segments;
+mod steps;
 mod tier;
 mod verification;
 mod work_queue;
@@ -60,8 +63,10 @@ use self::{
     damaged_logs::DamagedLogs,
     entry_reads::EntryReads,
     index_cache::IndexCache,
+    kept_files::{KeptCounts, KeptFiles},
     queues::{FinishedRead, Queues},
     reads::{Fetches, TransferReads},
+    referenced_reads::ReferencedReads,
     removals::Removals,
     retention::RetentionTimer,
     scrub::Scrub,
@@ -81,7 +86,7 @@ use crate::{
     log::{
         read::EntryRead,
         record::BatchOrigin,
-        segment::{Read, ReadError, ReadPlan},
+        segment::{PartitionLog, Read, ReadError, ReadPlan},
     },
     metadata::{MetadataCommand, MetadataImage},
     network::{Decoded, Network},
@@ -120,6 +125,8 @@ pub struct Storage {
     indexes: IndexCache,
     segment_repairs: SegmentRepairs,
     verifications: verification::Verifications,
+    referenced_reads: ReferencedReads,
+    kept_files: KeptFiles,
     removals: Removals,
     tier: Tier,
 }
@@ -197,6 +204,7 @@ pub(crate) struct LogCounts {
     pub(crate) compactions: u64,
     pub(crate) repairs: RepairCounts,
     pub(crate) scrub: ScrubCounts,
+    pub(crate) kept: KeptCounts,
 }
 
 impl Storage {
@@ -235,6 +243,8 @@ impl Storage {
             indexes: IndexCache::default(),
             segment_repairs: SegmentRepairs::new(),
             verifications: verification::Verifications::default(),
+            referenced_reads: ReferencedReads::default(),
+            kept_files: KeptFiles::default(),
             removals: Removals::new(removed),
             tier: Tier::new(now, config, tier_random),
         }
@@ -249,6 +259,10 @@ impl Storage {
         id: OperationId,
         result: DiskResult,
     ) -> Result<(), Exit> {
+        let Some((id, result)) = self.referenced_reads.complete(host.ids, id, result) else { return Ok(()) };
+        for file in self.referenced_reads.take_unreadable() {
+            self.kept_files.report_unreadable(host, file);
+        }
         let (queues, ids) = (&mut self.queues, &mut *host.ids);
         let read = queues.reads.finish(now.monotonic, id, result);
         let (group, mut partition) = (read.group, host.replicas.partition_mut(read.group));
@@ -309,6 +323,16 @@ impl Storage {
 
     pub(crate) fn on_removal_result(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         self.removals.handle(id, result)
+    }
+
+    pub(crate) fn on_kept_files_result(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        id: OperationId,
+        result: DiskResult,
+    ) -> Result<(), Exit> {
+        self.kept_files.handle(host, &mut self.queues, &mut self.removals, now.monotonic, id, result)
     }
 
     pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
@@ -389,6 +413,7 @@ impl Storage {
         for group in self.compacted_copies.poll(host, queues, &self.moves.fetching, now) {
             self.compactions.reset_pause(group);
         }
+        self.kept_files.poll(host, queues, &mut self.removals, now, self.disk);
         self.indexes.poll(host, now.monotonic, queues.reads.take_checksum_file_bytes());
     }
 
@@ -420,7 +445,10 @@ impl Storage {
 
     /// Issues the reads of this turn, and removes the files of replicas that are gone.
     pub(crate) fn issue_reads_and_removals(&mut self, host: &mut Host<'_>, effects: &mut Effects) {
-        self.queues.reads.take_operations(effects);
+        for operation in self.queues.reads.take_operations() {
+            self.referenced_reads.start(host.replicas, host.ids, operation);
+        }
+        effects.disk.extend(self.referenced_reads.take_operations());
         self.fetches.take_served(effects);
         self.searches.end_turn();
         self.compactions.take_jobs(effects);
@@ -500,6 +528,15 @@ impl Storage {
         self.queues.writer.scheduler.request_flush(group);
     }
 
+    /// Whether the files of a stopped log hold all its batches. Call it in every turn until they do.
+    pub(crate) fn complete_files(&mut self, log: &PartitionLog) -> bool {
+        if log.unsynced_bytes() > 0 {
+            self.flush(log.group());
+            return false;
+        }
+        self.kept_files.detach(log)
+    }
+
     /// Removes the files of a replica once `write`, which records its removal, is durable.
     pub(crate) fn remove(&mut self, group: GroupId, replica: Replica, write: WriteNumber) {
         self.checkpoints.replica_removed(group, replica.group.replica());
@@ -511,6 +548,7 @@ impl Storage {
         self.compactions.forget(group);
         self.compacted_copies.forget(group);
         self.tier.forget(group);
+        self.kept_files.forget(group);
         self.searches.resume(group);
         if let Machine::Partition(partition) = replica.machine {
             self.removals.add(write, partition.log.remove());
@@ -646,12 +684,20 @@ impl Storage {
             compactions: self.compactions.done + self.compacted_copies.done,
             repairs: RepairCounts { found: self.queues.damage.found, ..self.segment_repairs.counts },
             scrub: self.scrub.counts,
+            kept: self.kept_files.counts(),
         }
     }
 
     /// The file system of the data directory, as the driver last reported it.
     pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
         self.disk
+    }
+
+    /// As [`Self::disk_space`]. The dead bytes of kept WAL files count as free, since they go when room is short.
+    pub(crate) fn reclaimable_space(&self) -> Option<DiskSpace> {
+        let disk = self.disk?;
+        let free_bytes = disk.total_bytes.min(disk.free_bytes + self.kept_files.counts().dead_bytes);
+        Some(DiskSpace { free_bytes, ..disk })
     }
 
     /// Whether followers have no memory for more batches.

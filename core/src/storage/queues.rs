@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{StorageEvent, damaged_logs::DamagedLogs, retention::Trims, writer::LogWriter};
 use crate::{
     ids::{GroupId, OperationId, Waiter},
-    io::{
-        Directory, DiskAction, DiskOperation, DiskResult, Effects, FileName, Issuer, LogReader, OperationIds,
-        SegmentFile,
-    },
+    io::{Directory, DiskAction, DiskOperation, DiskResult, FileName, Issuer, LogReader, OperationIds, SegmentFile},
     time::Monotonic,
     waits::ReadOutcome,
 };
@@ -83,7 +80,7 @@ impl Reads {
         FinishedRead { id, group, file, ended_at: now, result }
     }
 
-    /// Queues a read of any file, without tracking it.
+    /// Queues an operation on any file, without tracking it.
     pub(super) fn issue(&mut self, operation: DiskOperation) {
         self.queued.push(operation);
     }
@@ -92,8 +89,8 @@ impl Reads {
         self.open.len()
     }
 
-    pub(super) fn take_operations(&mut self, effects: &mut Effects) {
-        effects.disk.append(&mut self.queued);
+    pub(super) fn take_operations(&mut self) -> impl Iterator<Item = DiskOperation> {
+        self.queued.drain(..)
     }
 
     /// Bytes read from checksum files since the last call.

@@ -91,6 +91,7 @@ impl Fetches {
 
     fn start(&mut self, queues: &mut Queues, ids: &mut OperationIds, group: GroupId, plan: ReadPlan, waiter: Waiter) {
         self.served.push(group);
+        queues.writer.scheduler.note_disk_fetch(group);
         self.bytes += plan.bytes();
         self.reads.insert(queues.reads.start(ids, LogReader::Fetch, plan.action()), (plan, waiter));
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::{
     ids::{GroupId, OperationId, WriteNumber},
     io::{DiskResult, Effects, Exit, FileName, OperationIds},
-    log::segment::Removal,
+    log::{record::FileRange, segment::Removal},
 };
 
 /// Groups whose files are removed at the same time.
@@ -45,6 +45,11 @@ impl Removals {
     /// Whether files of the group are still to be removed.
     pub(super) fn contains(&self, group: GroupId) -> bool {
         self.all.contains_key(&group)
+    }
+
+    /// The WAL files that removed replicas refer to.
+    pub(super) fn referenced_files(&self) -> impl Iterator<Item = FileRange> {
+        self.all.values().filter_map(Removal::referenced_files)
     }
 
     pub(super) fn len(&self) -> usize {

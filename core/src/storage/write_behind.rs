@@ -75,6 +75,7 @@ impl WriteBehind {
         let Host { replicas, ids, .. } = host;
         let Queues { writer, trims, .. } = queues;
         let is_memory_short = self.frames_held || writer.scheduler.memory() > writer.scheduler.budget() / 2;
+        let is_referring = replicas.wal().is_referred_to();
         for id in writer.scheduler.take_touched() {
             let mut log = replicas.log_mut(id);
             if let Some(log) = &mut log {
@@ -82,7 +83,9 @@ impl WriteBehind {
                 writer.write(now.monotonic, log, 0, effects, ids);
                 let last = writer.scheduler.last_append(id);
                 let idle = last.is_some_and(|at| now.monotonic.since(at) >= IDLE_AFTER);
-                log.release(if is_memory_short || idle { 0 } else { limit!(TailKept, TAIL_KEEP_BYTES) });
+                // The WAL bypasses the page cache, so referenced batches would come from the device.
+                let room = if is_referring { writer.scheduler.room_for_consumers(id) } else { 0 };
+                log.release(if is_memory_short || idle { 0 } else { limit!(TailKept, TAIL_KEEP_BYTES.max(room)) });
             }
             writer.scheduler.record_sizes(id, log.as_deref());
         }

@@ -168,12 +168,15 @@ impl LogWriter {
     }
 }
 
-/// Whether the action syncs anything other than a segment's data file.
+/// Whether the action syncs anything other than the data or the lists of a flush.
 fn is_other_sync(action: &DiskAction) -> bool {
     match action {
-        DiskAction::Sync { file } => !matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }),
+        DiskAction::Sync { file } => {
+            !matches!(file, FileName::Segment { kind: SegmentFile::Log | SegmentFile::References, .. })
+        }
         DiskAction::SyncDirectory { .. } => true,
         DiskAction::Create { .. }
+        | DiskAction::Allocate { .. }
         | DiskAction::Write { .. }
         | DiskAction::Read { .. }
         | DiskAction::Truncate { .. }

@@ -62,9 +62,10 @@ impl DirectIo {
                 let served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
                 bytes >= SEGMENT_BYTES_MIN && served.get(&group).is_none_or(|at| now.duration_since(*at) >= CACHED_FOR)
             }
-            FileName::Segment { kind: SegmentFile::Checksums, .. }
+            FileName::Segment { kind: SegmentFile::Checksums | SegmentFile::References, .. }
             | FileName::Identity
             | FileName::IdentityNew
+            | FileName::Reserve
             | FileName::Checkpoint(_)
             | FileName::Image { .. }
             | FileName::Compacted { .. }

@@ -91,6 +91,7 @@ impl Disk {
     pub fn execute(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         match action {
             DiskAction::Create { file, size } => self.create(file, size).map(|()| DiskOutput::Done),
+            DiskAction::Allocate { file, size } => self.allocate(file, size).map(|()| DiskOutput::Done),
             DiskAction::Write { file, offset, slices } => {
                 let write_bytes = slices.iter().map(|slice| slice.len() as u64).sum();
                 // A failed sync may lose earlier writes, so report EIO: on ENOSPC the core would retry only this write.
@@ -178,6 +179,15 @@ impl Disk {
         let zeros = |at: u64| Bytes::from_static(&ZEROS[..(size - at).min(ZEROS.len() as u64) as usize]);
         // The file holds no data yet, so a full disk is reported as such, and the core tries again later.
         self.write_in_slices(file, 0, (0..size).step_by(ZEROS.len()).map(zeros).collect(), 0, |error| error)
+    }
+
+    fn allocate(&self, file: FileName, size: u64) -> io::Result<()> {
+        let open = self.open(file, IfMissing::Create)?;
+        // Some file systems want room for the whole size, even if the file has its blocks.
+        if open.metadata()?.len() >= size || !self.directory.is_temporary() && os::allocate(&open, size)? {
+            return Ok(());
+        }
+        self.create(file, size)
     }
 
     /// Returns how many of the bytes bypassed the page cache.

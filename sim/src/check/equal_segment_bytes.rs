@@ -34,7 +34,7 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
     for (node, disk) in disks {
         for (group, base) in kept_segments(node, disk, is_gone) {
             let file = FileName::Segment { group, base, kind: SegmentFile::Log };
-            let content = disk.content(file).expect("a listed file exists");
+            let content = disk.segment_content(file).expect("a listed file exists");
             let side = disk.content(FileName::Segment { group, base, kind: SegmentFile::Checksums });
             let (first, kept_from) = first_batch(group, base, &side.unwrap_or_default());
             if kept_from > 0 && !is_gone(node, group, Some(first)) {

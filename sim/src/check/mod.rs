@@ -10,6 +10,7 @@ mod ends;
 mod kept_segments;
 mod log;
 mod record_offsets;
+mod references_hold;
 mod rules;
 pub(crate) mod sent_frames;
 

@@ -6,8 +6,10 @@
 use std::collections::BTreeSet;
 
 use kauri_core::{
-    ids::Offset,
+    coverage::Limit,
+    ids::{FileSequence, Offset},
     io::{FileName, SegmentFile},
+    log::segment::PartitionLog,
     status::MachineState,
 };
 
@@ -75,12 +77,22 @@ fn obsolete_files<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<FileName> {
     };
     let files: BTreeSet<FileName> = node.queue.disk().names().collect();
     let wal_files = files.iter().filter(|file| matches!(file, FileName::Wal(_))).count() as u64;
+    let logs = node.process.iter().flat_map(|process| process.core.logs());
+    let references = Vec::from_iter(logs.flat_map(PartitionLog::references).map(|(_, references)| references));
+    let is_kept = |file: FileSequence| {
+        let covering = references.iter().filter(|it| it.files.contains(file));
+        let live_bytes: u64 = covering.map(|it| it.referenced_bytes() / (it.files.last.0 - it.files.first.0 + 1)).sum();
+        // With the real delay, a run ends before any copy is due.
+        let is_copied_soon = world.plan.small.contains(Limit::CopyDelay);
+        live_bytes >= if is_copied_soon { world.plan.configuration.wal_file_bytes / 2 } else { 1 }
+    };
     // Segments are needed from this offset on.
     let needed_from = |group| {
         let replica = view.groups.iter().find(|it| it.group == group)?;
         Some(replica.partition.map_or(Offset(0), |it| it.log_start.max(it.compacted_until)))
     };
     let replaces = |newer: FileName, file: FileName| match (file, newer) {
+        (FileName::Wal(old), _) if is_kept(old) => false,
         // The oldest free file is reused first, so the sequence numbers have few gaps.
         (FileName::Wal(old), FileName::Wal(new)) => {
             new.0 > old.0 + wal_files + SKIPPED_PER_START * u64::from(node.starts)

@@ -17,7 +17,7 @@ const FILES: &[(&str, &str)] = files! {
     "inside/election_safety" "inside/equal_state_hash" "inside/image_restores_state" "inside/log_matching"
     "inside/markers_are_written" "inside/missing_only_if_lost" "inside/no_false_alarm" "inside/positions_monotonic"
     "inside/promoted_has_caught_up" "inside/rests_when_idle" "inside/serving_has_applied"
-    "inside/balancer_rules" "inside/tier_keeps_records" "calm"
+    "inside/balancer_rules" "inside/tier_keeps_records" "calm" "references_hold"
 };
 
 const OTHERS: &[(&str, &str)] = &[

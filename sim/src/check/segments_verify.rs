@@ -18,7 +18,7 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
             let [file, side_file] =
                 [SegmentFile::Log, SegmentFile::Checksums].map(|kind| FileName::Segment { group, base, kind });
             // The files of a deleted partition are removed in any order.
-            let (Some(side), Some(log)) = (disk.content(side_file), disk.content(file)) else { continue };
+            let (Some(side), Some(log)) = (disk.content(side_file), disk.segment_content(file)) else { continue };
             let mut segment = SegmentCheck::new(group, base, Some(&side), Some(log.len() as u64), None);
             while let Some((at, length)) = segment.wanted() {
                 let at = usize::try_from(at).expect("simulated files fit into memory");

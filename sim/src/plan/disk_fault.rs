@@ -78,7 +78,9 @@ impl DiskRegion {
             Self::Identity => matches!(file, FileName::Identity | FileName::IdentityNew),
             Self::Wal | Self::Headers | Self::Entries | Self::Forks => matches!(file, FileName::Wal(_)),
             Self::Log | Self::LastChunk => matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }),
-            Self::Checksums => matches!(file, FileName::Segment { kind: SegmentFile::Checksums, .. }),
+            Self::Checksums => {
+                matches!(file, FileName::Segment { kind: SegmentFile::Checksums | SegmentFile::References, .. })
+            }
             Self::Compacted => matches!(file, FileName::Compacted { .. }),
         }
     }

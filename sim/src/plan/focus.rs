@@ -118,6 +118,7 @@ impl Plan {
         let is_needed = |limit: &Limit| *limit == Limit::SegmentChunk && plan.focus == Some(Focus::Repair);
         plan.small = Limit::ALL.iter().copied().filter(|limit| rng.below(3) == 0 || is_needed(limit)).collect();
         plan.draw_tiering();
+        plan.draw_write_once();
         let mut rng = Rng::new(seed, "plan compression", 0, 0);
         let pause = Span::seconds(*rng.pick(&[1, 4]));
         plan.workload.compression.extend((rng.below(4) == 0).then_some(CompressionPlan { pause }));

@@ -30,6 +30,7 @@ mod template;
 mod text;
 mod tiering;
 mod value;
+mod write_once;
 
 use kauri_core::{
     coverage::{RareSites, SmallLimits},

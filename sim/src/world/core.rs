@@ -8,6 +8,7 @@ use kauri_core::{
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
+    log::segment::PartitionLog,
     metadata::{Leaders, MetadataImage},
     status::{AwaitedMarker, Inspection, MachineState, NotReady, PlacementCounts},
     time::{Monotonic, Now},
@@ -45,6 +46,11 @@ pub trait Core: Sized {
     fn states(&self) -> Vec<(GroupId, MachineState<'_>)> {
         Vec::new()
     }
+    /// The logs of the node's partitions.
+    fn logs(&self) -> Vec<&PartitionLog> {
+        Vec::new()
+    }
+
     /// Counters that change whenever [`Core::placement`] does, cheap enough to read after every turn.
     fn placement_counts(&self) -> PlacementCounts {
         PlacementCounts::default()

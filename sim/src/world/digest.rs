@@ -15,6 +15,10 @@ pub(super) fn add_operation(digest: &mut Digest, operation: &DiskOperation) {
             file.hash(digest);
             digest.numbers([30, *size]);
         }
+        DiskAction::Allocate { file, size } => {
+            file.hash(digest);
+            digest.numbers([41, *size]);
+        }
         DiskAction::Write { file, offset, slices } => {
             file.hash(digest);
             digest.numbers([31, *offset]);

@@ -274,6 +274,10 @@ impl<C: Core> World<C> {
             self.effects = Effects::default();
             return self.exited(index, &exit);
         }
+        self.plan.checks.inside(self.check_references_before(index, &effects.disk))?;
+        if effects.notices.contains(&Notice::Recovered) {
+            self.plan.checks.inside(self.check_references(index))?;
+        }
         let node = &mut self.nodes[index];
         if !effects.wal.is_empty() || !effects.disk.is_empty() {
             for operation in effects.wal.iter().chain(&effects.disk) {

@@ -146,7 +146,7 @@ impl Disk {
             return Err(DiskError::Full);
         }
         match action {
-            DiskAction::Create { file, size } => {
+            DiskAction::Create { file, size } | DiskAction::Allocate { file, size } => {
                 self.creations += 1;
                 let (inode, size) = (self.open(file), size as usize);
                 let fits = self.fits(inode, size);
@@ -200,7 +200,9 @@ impl Disk {
         match action {
             DiskAction::Create { file: FileName::Checkpoint(_), .. }
             | DiskAction::Write { file: FileName::Checkpoint(_), .. } => self.has_no_room_for_checkpoints,
-            DiskAction::Create { file: FileName::Wal(_), .. } => self.has_no_room_for_logs,
+            DiskAction::Create { file: FileName::Wal(_), .. } | DiskAction::Allocate { .. } => {
+                self.has_no_room_for_logs
+            }
             DiskAction::Write { file: FileName::Compacted { .. }, .. } => self.has_no_room_for_compaction,
             DiskAction::Write { file: FileName::Segment { .. }, .. } => {
                 self.segment_refusals += u32::from(self.has_no_room_for_segments);

@@ -261,6 +261,7 @@ fn in_flight(id: OperationId, action: &DiskAction) -> InFlight {
         DiskAction::SyncDirectory { directory } => ("sync", directory.path()),
         DiskAction::Remove { file } => ("removal", file.path()),
         DiskAction::Create { .. }
+        | DiskAction::Allocate { .. }
         | DiskAction::Read { .. }
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }

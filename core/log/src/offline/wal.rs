@@ -315,6 +315,7 @@ pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&Che
         FileName::Wal(sequence) => lost.contains(&(sequence, finding.offset)),
         FileName::Identity
         | FileName::IdentityNew
+        | FileName::Reserve
         | FileName::Checkpoint(_)
         | FileName::Image { .. }
         | FileName::Diverged(_)

@@ -36,7 +36,7 @@ use self::{
     survey::{Findings, Survey},
 };
 use super::{
-    record::{PayloadState, RecoveredRecord, WalRecord},
+    record::{FileRange, PayloadState, RecoveredRecord, WalRecord},
     wal::{WalConfig, WalKey},
 };
 
@@ -204,6 +204,7 @@ impl Recovery {
                         FileName::Wal(sequence) => Some((*sequence, *size)),
                         FileName::Identity
                         | FileName::IdentityNew
+                        | FileName::Reserve
                         | FileName::Checkpoint(_)
                         | FileName::Image { .. }
                         | FileName::Diverged(_)
@@ -233,10 +234,10 @@ impl Recovery {
     }
 
     /// Starts opening the WAL for writing; call after [`Progress::Done`]. Files before `needed_from` are recycled. If
-    /// that is `None`, old files stay until [`super::wal::Wal::release_before`].
-    pub fn open(self, needed_from: Option<FileSequence>) -> Opening {
+    /// that is `None`, old files stay until [`super::wal::Wal::release_before`]. `referenced` files are kept.
+    pub fn open(self, needed_from: Option<FileSequence>, referenced: Option<FileRange>) -> Opening {
         let Phase::Done(end) = self.phase else { panic!("WAL recovery has not finished") };
-        Opening::new(self.config, self.rules, self.files, needed_from, end)
+        Opening::new(self.config, self.rules, self.files, needed_from, referenced, end)
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
     resumption::{Resumption, end_ranges_at},
 };
 use crate::{
-    record::{RecoveredRecord, WalEvent, WalRecord},
+    record::{FileRange, RecoveredRecord, WalEvent, WalRecord},
     wal::{FileCreation, Pool, Wal, WalConfig, WalStart},
 };
 
@@ -90,10 +90,14 @@ impl Opening {
         rules: Rules,
         mut sizes: BTreeMap<FileSequence, u64>,
         needed_from: Option<FileSequence>,
+        referenced: Option<FileRange>,
         end: End,
     ) -> Self {
         let newest = sizes.last_key_value().map_or(FileSequence(0), |(file, _)| *file);
         let mut pool = Pool::new(config.file_bytes);
+        if let Some(files) = referenced {
+            pool.keep(files);
+        }
         end.unreadable.iter().for_each(|file| pool.avoid(*file));
         let mut adopted = None;
         if let Some(file) = end.never_opened {

@@ -8,7 +8,8 @@
 //! Every disk operation is an effect, and the caller decides when to flush. Reads carry an upper bound, because the log
 //! does not know the high watermark.
 //!
-//! Each module uses only earlier ones: `format`, `store`, `object`, `compacted`, `repair`, `partition_log`, `recovery`.
+//! Each module uses only earlier ones: `format`, `store`, `references`, `object`, `compacted`, `repair`,
+//! `partition_log`, `recovery`.
 
 mod compacted;
 mod flush_policy;
@@ -16,6 +17,7 @@ mod format;
 mod object;
 mod partition_log;
 mod recovery;
+mod references;
 mod removal;
 mod repair;
 mod retention;
@@ -29,18 +31,20 @@ pub use self::{
     },
     flush_policy::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     format::{
-        AppliedBatch, Content, Damage, DamageKind, LogImage, LogImageError, ReadError, RecoveryError, first_batch,
+        AppliedBatch, Content, Damage, DamageKind, Extent, LogImage, LogImageError, ReadError, RecoveryError,
+        References, SegmentId, first_batch, listed_bytes,
     },
     object::{Block, Row, RowKind, build_object},
     partition_log::{PartitionLog, evict_indexes},
     recovery::LogRecovery,
+    references::{CopyOutcome, SegmentCopy, SegmentRead, Step},
     removal::Removal,
     repair::{
         ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairStep, ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed,
         SegmentDigest, ServeMode, ServePlan, Serving,
     },
     retention::Retention,
-    store::{AheadError, Batches, LogSettings, Read, ReadPlan, ReadResult},
+    store::{AheadError, Batches, LogSettings, Place, Read, ReadPlan, ReadResult},
     verify::SegmentCheck,
 };
 

@@ -3,7 +3,7 @@
 //! Invariant: `local_start <= next_offset`, and every byte after the synced position is in the tail.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     ops::{
         ControlFlow::{Break, Continue},
         Range, RangeInclusive,
@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{GroupId, LeaderEpoch, Offset, OperationId},
+    ids::{FileSequence, GroupId, LeaderEpoch, Offset, OperationId},
     io::{DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENT_SMALL_BYTES, SEGMENTS_SMALL_OWN, SEGMENTS_UNSYNCED_OWN},
     time::Monotonic,
@@ -26,9 +26,10 @@ use super::{
     flush_policy::Unwritten,
     format::{
         AppliedBatch, AppliedImage, Begin, Content, Damage, DamageKind, LogImage, Position, ProvenSegment, ReadError,
-        applied_batch, check_header, last_block,
+        References, SegmentId, applied_batch, check_header, last_block,
     },
     object::Row,
+    references::SegmentCopy,
     removal::Removal,
     repair::{
         ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairPlanner, RepairStep, RepairWriter, ScrubCursor,
@@ -37,10 +38,11 @@ use super::{
     },
     retention::Retention,
     store::{
-        AheadError, ApplyCursor, Batches, Goal, LogSettings, NewBatch, Read, ReadLimits, ReadPlan, ReadResult, Reader,
-        Segment, Segments, Tail, Trimming, Writeback, check_ahead, skip_batch,
+        AheadError, ApplyCursor, Batches, Goal, LogSettings, NewBatch, Place, Read, ReadLimits, ReadPlan, ReadResult,
+        Reader, Segment, Segments, Tail, Trimming, Writeback, check_ahead, skip_batch,
     },
 };
+use crate::record::FileRange;
 
 /// The applied batches of one partition. [`PartitionLog::poll`] must be called after each `handle`,
 /// and whenever the caller wants bytes written.
@@ -61,6 +63,8 @@ pub struct PartitionLog {
     /// Set while the state machine is behind the log.
     apply_cursor: Option<ApplyCursor>,
     missing_segments: usize,
+    /// Start-up has cut off reference lists.
+    has_cut_references: bool,
     /// The partial last block of the bytes replayed so far, until WAL replay passes the end of the segment files.
     replayed_block: Bytes,
     /// With this many unsynced segments, segments roll only by size.
@@ -109,6 +113,7 @@ impl PartitionLog {
             planner: RepairPlanner::default(),
             local_start: image.local_start,
             missing_segments: 0,
+            has_cut_references: false,
             replayed_block,
             unsynced_segments_max: SEGMENTS_UNSYNCED_OWN,
             small_segments_max: usize::MAX,
@@ -376,7 +381,7 @@ impl PartitionLog {
         self.compacted.poll(effects, ids);
         // A file that is being removed may have the name of the next segment.
         let budget = if self.trimming.holds_writes() { 0 } else { budget };
-        let bytes = self.writeback.poll(&self.segments, &mut self.tail, budget, effects, ids);
+        let bytes = self.writeback.poll(&mut self.segments, &mut self.tail, budget, effects, ids);
         self.repairs.poll(self.settings.group, &self.segments, effects, ids);
         bytes
     }
@@ -482,7 +487,8 @@ impl PartitionLog {
     /// Closes the log and removes its files once no operation is in flight.
     pub fn remove(self) -> Removal {
         let reads = self.reads();
-        let Self { settings, writeback, repairs, trimming, mut compacted, .. } = self;
+        let Self { settings, segments, writeback, repairs, mut trimming, mut compacted, .. } = self;
+        trimming.add_segments(&segments);
         compacted.abandon();
         Removal::after(settings.group, writeback, repairs, trimming, compacted, reads)
     }
@@ -561,7 +567,7 @@ impl PartitionLog {
         if let Some(ApplyCursor::Within(within)) = &mut self.apply_cursor {
             within.segments_removed(count);
         }
-        self.trimming.add(gone.iter().flat_map(Segment::files));
+        self.trimming.add_segments(&gone);
     }
 
     fn is_obsolete(&self, number: usize) -> bool {
@@ -605,7 +611,7 @@ impl PartitionLog {
         let apply_cursor =
             ApplyCursor::Before { next_offset: self.applied_offset(), position: Position(self.applied_bytes()) };
         self.discard_proven();
-        self.trimming.add(self.segments.iter().flat_map(Segment::files));
+        self.trimming.add_segments(&self.segments);
         let position = Position(position);
         self.segments.reset(Begin { offset, position, counted: position });
         self.tail = Tail::default();
@@ -921,6 +927,71 @@ impl PartitionLog {
     /// Returns the bytes for another replica, or `None` if they are damaged.
     pub fn complete_offered(&mut self, plan: CompactedPlan, result: DiskResult) -> Option<Bytes> {
         self.compacted.complete_offered(plan, result)
+    }
+}
+
+/// Batches that stay in the WAL.
+impl PartitionLog {
+    /// Like [`PartitionLog::append`]. A flush may refer to the `place` of the batch's body instead of copying it.
+    pub fn append_placed(&mut self, at: Monotonic, batch: AppliedBatch, place: Option<Place>) -> Result<(), Damage> {
+        // Otherwise a state transfer has brought the batch, and it is not the log's last.
+        let is_new = self.apply_cursor.is_none();
+        self.append(at, batch)?;
+        if let Some(place) = place.filter(|_| is_new && self.unsynced_bytes() > 0) {
+            self.writeback.places.add(self.segments.end(), place);
+        }
+        Ok(())
+    }
+
+    /// Must be called before the WAL releases these files.
+    pub fn forget_places_before(&mut self, file: FileSequence) {
+        self.writeback.places.forget_files_before(file);
+    }
+
+    pub(super) fn set_has_cut_references(&mut self) {
+        self.has_cut_references = true;
+    }
+
+    /// Whether start-up has cut off reference lists. Replay should write them again, since the batches may not fit.
+    pub fn has_cut_references(&self) -> bool {
+        self.has_cut_references
+    }
+
+    /// The segments that refer to WAL files, oldest first.
+    pub fn references(&self) -> impl Iterator<Item = (SegmentId, References)> {
+        self.segments.iter().filter_map(|segment| Some((segment.id(), segment.references?)))
+    }
+
+    /// `None` also if the log has no segment with this base offset.
+    pub fn references_of(&self, base: Offset) -> Option<References> {
+        self.segments.get(self.segments.segment_of(base)).filter(|segment| segment.base == base)?.references
+    }
+
+    /// The WAL files of trimmed segments whose trim record is not durable yet.
+    pub fn trimmed_references(&self) -> Option<FileRange> {
+        self.trimming.referenced_files()
+    }
+
+    /// Starts to copy the chunks that lie in `files` into a segment that has references. The segment is pinned as by a
+    /// read, until [`PartitionLog::end_segment_copy`]. `None` while a flush adds references to one of the files.
+    pub fn begin_segment_copy(&mut self, base: Offset, files: &BTreeSet<FileSequence>) -> Option<SegmentCopy> {
+        if self.writeback.refers_to().is_some_and(|flushed| files.iter().any(|file| flushed.contains(*file))) {
+            return None;
+        }
+        let number = self.segments.segment_of(base);
+        self.segments.pin(number);
+        Some(SegmentCopy::new(&self.segments[number], files))
+    }
+
+    /// Ends a copy, finished or not, and marks the chunks that it could not read. Returns the first of them.
+    pub fn end_segment_copy(&mut self, copy: &SegmentCopy) -> Option<Damage> {
+        let file = copy.segment().file(SegmentFile::Log);
+        self.segments.unpin(file);
+        let number = self.segments.segment_of(copy.segment().base);
+        for chunk in copy.damaged_chunks() {
+            self.segments[number].marks.damage(*chunk);
+        }
+        copy.damaged_chunks().first().map(|chunk| Damage::chunk(file, *chunk, DamageKind::ChunkChecksum))
     }
 }
 

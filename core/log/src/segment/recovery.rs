@@ -4,6 +4,9 @@
 //! loses nothing, because the image and WAL replay reproduce every batch. Damage within the image's range is marked for
 //! online repair; later damaged data is rewritten. Files that contradict the image are an error. Startup reads no
 //! batches and usually one checksum file per partition. [`decide`] holds the whole policy.
+//!
+//! Reference lists that the image does not know may name WAL files that nobody has kept. So a log with such lists is cut
+//! back to its image. The lists go last: until the checksum entries are gone, they tell the next start to cut again.
 
 use std::collections::VecDeque;
 
@@ -29,8 +32,10 @@ use super::{
 pub struct LogRecovery {
     settings: LogSettings,
     image: LogImage,
-    /// False after [`LogRecovery::discard_after_image`].
+    /// False if the log is cut back to its image.
     keeps_later_chunks: bool,
+    /// The truncations and removals of the lists that the image does not know.
+    reference_cuts: Vec<DiskAction>,
     found: VecDeque<Found>,
     compacted: Compacted,
     stage: Stage,
@@ -48,6 +53,8 @@ enum Stage {
     Decided(Decision),
     Cutting(Kept, Vec<FileName>),
     Syncing(Kept),
+    CuttingReferences(Kept),
+    SyncingReferences(Kept),
     Done(Kept),
     Finished,
 }
@@ -56,8 +63,10 @@ enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Found {
     base: Offset,
+    /// Includes the hole at the end of the file that the image's reference lists stand for.
     log_bytes: Option<u64>,
     checksum_bytes: Option<u64>,
+    reference_bytes: Option<u64>,
     crc_file: Salvaged,
 }
 
@@ -66,12 +75,14 @@ impl Found {
     fn files(&self, group: GroupId) -> impl Iterator<Item = FileName> + use<> {
         let file = |kind| FileName::Segment { group, base: self.base, kind };
         let log = self.log_bytes.map(|_| file(SegmentFile::Log));
-        log.into_iter().chain(self.checksum_bytes.map(|_| file(SegmentFile::Checksums)))
+        let checksums = self.checksum_bytes.map(|_| file(SegmentFile::Checksums));
+        let references = self.reference_bytes.map(|_| file(SegmentFile::References));
+        [log, checksums, references].into_iter().flatten()
     }
 
-    /// A segment whose files are both missing.
+    /// A segment whose files are all missing.
     fn nothing(base: Offset) -> Self {
-        Self { base, log_bytes: None, checksum_bytes: None, crc_file: Salvaged::default() }
+        Self { base, log_bytes: None, checksum_bytes: None, reference_bytes: None, crc_file: Salvaged::default() }
     }
 }
 
@@ -122,7 +133,16 @@ impl LogRecovery {
     /// truncated to the bytes that this image and the checksum files cover.
     pub fn new(settings: LogSettings, image: LogImage) -> Self {
         let (found, compacted, operations) = Default::default();
-        Self { settings, image, keeps_later_chunks: true, found, compacted, stage: Stage::Start, operations }
+        Self {
+            settings,
+            image,
+            keeps_later_chunks: true,
+            reference_cuts: Vec::new(),
+            found,
+            compacted,
+            stage: Stage::Start,
+            operations,
+        }
     }
 
     /// Also truncates the checksummed chunks that follow the image, for a log that will continue with other batches
@@ -137,6 +157,9 @@ impl LogRecovery {
             Stage::Done(Kept { restored, proven, gone, missing }) => {
                 let mut log = PartitionLog::with_segments(self.settings, &self.image, restored, proven);
                 log.adopt_files(std::mem::take(&mut self.compacted), gone, missing);
+                if !self.reference_cuts.is_empty() {
+                    log.set_has_cut_references();
+                }
                 log.append_tail(at, &self.image)?;
                 Ok(Some(log))
             }
@@ -173,9 +196,28 @@ impl LogRecovery {
                 for file in sync {
                     self.operations.start(Issuer::Recovery, DiskAction::Sync { file }, effects, ids);
                 }
+                if !self.reference_cuts.is_empty() {
+                    self.operations.start(Issuer::Recovery, DiskAction::SyncDirectory { directory }, effects, ids);
+                }
                 Stage::Syncing(kept)
             }
-            Stage::Syncing(kept) => Stage::Done(kept),
+            Stage::Syncing(kept) => {
+                for action in &self.reference_cuts {
+                    sometimes!(ReferencesCut);
+                    self.operations.start(Issuer::Recovery, action.clone(), effects, ids);
+                }
+                Stage::CuttingReferences(kept)
+            }
+            Stage::CuttingReferences(kept) => {
+                // Lists that come back would be harmless, but the driver keeps a changed file open until its sync.
+                for action in &self.reference_cuts {
+                    if let DiskAction::Truncate { file, .. } = *action {
+                        self.operations.start(Issuer::Recovery, DiskAction::Sync { file }, effects, ids);
+                    }
+                }
+                Stage::SyncingReferences(kept)
+            }
+            Stage::SyncingReferences(kept) => Stage::Done(kept),
             other @ (Stage::Listing | Stage::Done(_) | Stage::Finished) => other,
         };
     }
@@ -237,11 +279,42 @@ impl LogRecovery {
             DiskOutput::List(files) => {
                 self.stage = Stage::Opening(Box::new(Opening::new(self.settings.group, self.settings.replica, &files)));
                 self.found = by_segment(files);
+                self.compare_references();
                 self.find_compacted()?;
             }
             DiskOutput::Read(_) => unreachable!("log recovery does not read in this stage"),
         }
         Ok(())
+    }
+
+    /// Compares the lengths of the reference files with the image.
+    fn compare_references(&mut self) {
+        for found in self.found.iter_mut().filter(|found| found.base >= self.image.begin.offset) {
+            let Some(file_bytes) = found.reference_bytes else { continue };
+            let file =
+                FileName::Segment { group: self.settings.group, base: found.base, kind: SegmentFile::References };
+            let Some(references) = self.image.references_of(found.base) else {
+                self.reference_cuts.push(DiskAction::Remove { file });
+                continue;
+            };
+            if file_bytes > references.file_bytes() {
+                self.reference_cuts.push(DiskAction::Truncate { file, length: references.file_bytes() });
+            }
+            found.log_bytes = found.log_bytes.map(|bytes| bytes.max(references.listed_bytes()));
+        }
+        self.keeps_later_chunks &= self.reference_cuts.is_empty();
+    }
+
+    fn decide(&mut self) -> Result<Decision, Damage> {
+        let last = self.image.segments().last();
+        let with_checksums = self.found.iter().find(|found| Some(found.base) == last && found.checksum_bytes.is_some());
+        let checksum_file = with_checksums.map(|found| self.file(found.base, SegmentFile::Checksums));
+        let mut decision = decide(&self.settings, &self.image, std::mem::take(&mut self.found))?;
+        if !self.reference_cuts.is_empty() {
+            // A start that was killed may have cut this file without syncing it.
+            decision.sync.extend(checksum_file.filter(|file| !decision.sync.contains(file)));
+        }
+        Ok(decision)
     }
 
     /// Continues with the checksum files once the compacted file is chosen.
@@ -270,7 +343,7 @@ impl LogRecovery {
         });
         self.stage = match next {
             Some(skipped) => Stage::Reading(number + skipped),
-            None => Stage::Decided(decide(&self.settings, &self.image, std::mem::take(&mut self.found))?),
+            None => Stage::Decided(self.decide()?),
         };
         Ok(())
     }
@@ -280,7 +353,7 @@ impl LogRecovery {
     }
 }
 
-/// Joins the two files of each segment, ordered by base offset.
+/// Joins the files of each segment, ordered by base offset.
 fn by_segment(files: Vec<(FileName, u64)>) -> VecDeque<Found> {
     let mut segments = std::collections::BTreeMap::<Offset, Found>::new();
     for (file, bytes) in files {
@@ -289,6 +362,7 @@ fn by_segment(files: Vec<(FileName, u64)>) -> VecDeque<Found> {
         match kind {
             SegmentFile::Log => found.log_bytes = Some(bytes),
             SegmentFile::Checksums => found.checksum_bytes = Some(bytes),
+            SegmentFile::References => found.reference_bytes = Some(bytes),
         }
     }
     segments.into_values().collect()

@@ -16,6 +16,7 @@ use super::{
     repair::RepairWriter,
     store::{Operations, Trimming, Writeback},
 };
+use crate::record::FileRange;
 
 /// Removes every segment file of a group. [`Removal::poll`] must be called once, and after each `handle` or
 /// `read_ended`, until [`Removal::is_done`].
@@ -71,6 +72,11 @@ impl Removal {
 
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// The WAL files that a restart would still need, because the record of the removal may not be durable.
+    pub fn referenced_files(&self) -> Option<FileRange> {
+        self.trimming.referenced_files()
     }
 
     pub fn is_done(&self) -> bool {

@@ -161,7 +161,7 @@ impl Machine {
         let mut pending = Pending::default();
         let mut records = Vec::new();
         let recovery = self.read(recovery, &mut ids, &mut records)?;
-        let mut opening = recovery.open(self.kept.first().map(|base| base.file));
+        let mut opening = recovery.open(self.kept.first().map(|base| base.file), None);
         loop {
             let progress = opening.poll(self.now, &mut effects, &mut ids, &mut records)?;
             pending.take_from(&mut effects);

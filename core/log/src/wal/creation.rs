@@ -2,6 +2,8 @@
 //!
 //! Invariant: a file is ready only after all three steps, so writes change no metadata and cannot be lost with the
 //! file's name. A recycled file keeps its stale blocks; the file sequence in each header identifies them.
+//!
+//! A file that will be kept is only allocated, because zeros would double its writes. Its syncs cover its metadata.
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
@@ -13,6 +15,7 @@ pub(crate) struct FileCreation {
     file: FileSequence,
     size: u64,
     stage: Stage,
+    is_only_allocated: bool,
     operation: Option<OperationId>,
 }
 
@@ -33,18 +36,27 @@ enum Stage {
 
 impl FileCreation {
     pub(crate) fn new(file: FileSequence, size: u64) -> Self {
-        Self { file, size, stage: Stage::Create, operation: None }
+        Self { file, size, stage: Stage::Create, is_only_allocated: false, operation: None }
+    }
+
+    /// Creates a file without writing its blocks.
+    pub(crate) fn allocate(file: FileSequence, size: u64) -> Self {
+        Self { is_only_allocated: true, ..Self::new(file, size) }
+    }
+
+    pub(crate) fn is_only_allocated(&self) -> bool {
+        self.is_only_allocated
     }
 
     /// Adopts a file that was created but never written, for example before a crash. It may be unsynced.
     pub(crate) fn adopt(file: FileSequence, size: u64) -> Self {
-        Self { file, size, stage: Stage::Sync, operation: None }
+        Self { stage: Stage::Sync, ..Self::new(file, size) }
     }
 
     /// Recycles a released file.
     pub(crate) fn reuse(from: FileSequence, file: FileSequence, size: u64) -> Self {
         assert!(from < file, "a recycled WAL file gets a higher sequence number");
-        Self { file, size, stage: Stage::Rename { from }, operation: None }
+        Self { stage: Stage::Rename { from }, ..Self::new(file, size) }
     }
 
     pub(crate) fn file(&self) -> FileSequence {
@@ -70,6 +82,7 @@ impl FileCreation {
         }
         let file = FileName::Wal(self.file);
         let action = match self.stage {
+            Stage::Create if self.is_only_allocated => DiskAction::Allocate { file, size: self.size },
             Stage::Create => DiskAction::Create { file, size: self.size },
             Stage::Rename { from } => DiskAction::Rename { from: FileName::Wal(from), to: file },
             Stage::Sync => DiskAction::Sync { file },

@@ -2,10 +2,12 @@
 //!
 //! Invariant: payloads are never copied, and follow each other in record order without gaps.
 
+use std::{collections::BTreeMap, mem::take};
+
 use bytes::Bytes;
 use kauri_base::{
-    ids::{FileSequence, WriteNumber},
-    limits::WAL_BLOCK_BYTES,
+    ids::{FileSequence, GroupId, WriteNumber},
+    limits::{WAL_BLOCK_BYTES, long_run_bytes},
     time::Monotonic,
 };
 
@@ -117,6 +119,53 @@ impl PendingWrite {
         block_end((HEADER_BYTES + previous_directory.len() + self.bytes()) as u64)
     }
 
+    /// The bytes of the groups whose entries in this write are too few for a long run.
+    pub(super) fn short_run_bytes(&self, previous_directory: &Bytes) -> u64 {
+        if self.payload_length < long_run_bytes() {
+            return self.length_on_disk(previous_directory);
+        }
+        let mut runs: BTreeMap<GroupId, u64> = BTreeMap::new();
+        for item in &self.items {
+            if let Item::Entry(entry) = item {
+                *runs.entry(entry.group).or_default() += u64::from(entry.context_length) + u64::from(entry.data_length);
+            }
+        }
+        runs.into_values().filter(|bytes| *bytes < long_run_bytes() as u64).sum()
+    }
+
+    /// Puts the entries of each group next to each other. The records of a group keep their order, and none passes a
+    /// record of another kind than entries and hard states.
+    pub(super) fn sort_by_group(&mut self) {
+        let mut records = Vec::with_capacity(self.items.len());
+        let mut next_slice = 0;
+        for item in self.items.drain(..) {
+            let first_slice = next_slice;
+            let mut missing = item.payload().map_or(0, |(_, length)| length);
+            while missing > 0 {
+                missing -= self.payloads[next_slice].len() as u64;
+                next_slice += 1;
+            }
+            records.push((item, first_slice..next_slice));
+        }
+        for stretch in records.split_mut(|(item, _)| movable_group(item).is_none()) {
+            stretch.sort_by_key(|(item, _)| movable_group(item));
+        }
+
+        let mut payloads = take(&mut self.payloads);
+        self.directory.clear();
+        self.payload_length = 0;
+        for (mut item, slices) in records {
+            if let Item::Entry(entry) = &mut item {
+                entry.payload_pos = u32::try_from(self.payload_length).expect("a write holds less than 4 GiB");
+            }
+            item.encode(&mut self.directory);
+            self.items.push(item);
+            for payload in &mut payloads[slices] {
+                self.push_payload(take(payload));
+            }
+        }
+    }
+
     pub(super) fn lay_out(
         self,
         key: WalKey,
@@ -162,5 +211,21 @@ impl PendingWrite {
         }
         assert_eq!(header.end(), offset + length, "the header says where the next write starts");
         LaidOut { header, header_crc, directory, slices }
+    }
+}
+
+/// The group of a record that may change places with such records of other groups.
+fn movable_group(item: &Item) -> Option<GroupId> {
+    match item {
+        Item::Entry(entry) => Some(entry.group),
+        Item::HardState { group, .. } => Some(*group),
+        Item::Fill(_)
+        | Item::Create { .. }
+        | Item::Destroy { .. }
+        | Item::Switch { .. }
+        | Item::Quarantine { .. }
+        | Item::CheckpointDone { .. }
+        | Item::Trim { .. }
+        | Item::Fetched { .. } => None,
     }
 }

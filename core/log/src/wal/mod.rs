@@ -4,12 +4,13 @@
 //! proves that all earlier ones were synced. An idle WAL writes an empty *mark* to prove its last write. The records of
 //! one append share one write. A synced block is not rewritten until its file is released. Released files are recycled,
 //! or removed to meet the budget. Callers decide when to release files; [`super::recovery`] and [`super::read`] read
-//! them.
+//! them. A released file that segments may refer to is *kept* until the caller frees it.
 
 mod creation;
 mod fill;
 pub(crate) mod format;
 mod gathering;
+mod load;
 mod pool;
 mod removal;
 
@@ -36,8 +37,9 @@ pub use self::{
 use self::{
     format::PreviousWrite,
     gathering::{PendingWrite, WriteLocation},
+    load::Load,
 };
-use super::record::{WalEvent, WalRecord};
+use super::record::{FileRange, WalEvent, WalRecord};
 
 /// How long the WAL waits before it retries on a full disk.
 const WAL_FULL_RETRY: Duration = Duration::from_secs(1);
@@ -50,6 +52,15 @@ pub struct WalConfig {
     /// Limit on the size of all files. Must allow at least [`kauri_base::limits::WAL_FILES_MIN`] files.
     pub budget_bytes: u64,
     pub key: WalKey,
+}
+
+/// Whether segments may refer to the WAL instead of copying from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Referring {
+    Never,
+    UnderLoad,
+    /// The last room on the disk is needed to free kept files, so the WAL counts as full.
+    WaitsForRoom,
 }
 
 /// The initial state of a [`Wal`], from recovery.
@@ -97,6 +108,8 @@ pub struct Wal {
     /// True between [`WalEvent::Full`] and [`WalEvent::Room`].
     full: bool,
     times: Histogram,
+    load: Load,
+    referring: Referring,
 }
 
 #[derive(Debug)]
@@ -105,6 +118,8 @@ struct OpenFile {
     /// Where the next write goes.
     offset: u64,
     size: u64,
+    /// Its blocks were never written, so each sync also commits the file system's journal.
+    is_only_allocated: bool,
 }
 
 /// The file after the current one.
@@ -161,7 +176,12 @@ impl Wal {
         }
         Self {
             config,
-            current: OpenFile { sequence: start.file, offset: start.offset, size: start.file_bytes },
+            current: OpenFile {
+                sequence: start.file,
+                offset: start.offset,
+                size: start.file_bytes,
+                is_only_allocated: false,
+            },
             surplus: 0,
             older: start.older,
             pool: start.pool,
@@ -177,6 +197,8 @@ impl Wal {
             mark_at: None,
             full: false,
             times: Histogram::default(),
+            load: Load::default(),
+            referring: Referring::Never,
         }
     }
 
@@ -218,6 +240,7 @@ impl Wal {
 
     /// Starts the next write if none is in flight, creates the next file ahead of time, writes a mark when it is due.
     pub fn poll(&mut self, now: Now, effects: &mut Effects, ids: &mut OperationIds, events: &mut Vec<WalEvent>) {
+        self.load.expire(now.monotonic);
         self.poll_spare(now, effects, ids, events);
         for gathering in &mut self.queue {
             gathering.since.get_or_insert(now.monotonic);
@@ -236,7 +259,7 @@ impl Wal {
                     self.next_number.0 += 1;
                     self.mark_at = None;
                 }
-                self.start_write(effects, ids, events);
+                self.start_write(now.monotonic, effects, ids, events);
                 // The write may have used the spare file. Preparing the next is slow, so start now.
                 self.poll_spare(now, effects, ids, events);
             }
@@ -245,6 +268,13 @@ impl Wal {
 
     fn poll_spare(&mut self, now: Now, effects: &mut Effects, ids: &mut OperationIds, events: &mut Vec<WalEvent>) {
         self.pool.shrink(self.disk_bytes().saturating_sub(self.config.budget_bytes));
+        let waits_for_room = self.referring == Referring::WaitsForRoom;
+        if waits_for_room && !std::mem::replace(&mut self.full, true) {
+            events.push(WalEvent::Full);
+        }
+        if waits_for_room && self.has_spare() {
+            self.pool.shrink(u64::MAX);
+        }
         self.pool.poll(effects, ids);
         let (wanted, may_create) = match self.spare {
             // Prefer waiting for a held file to creating one, unless the next write needs a file: only that write frees
@@ -257,6 +287,8 @@ impl Wal {
             if let Some(from) = self.pool.take() {
                 sometimes!(WalFileReused);
                 self.spare = Spare::Creating(FileCreation::reuse(from, file, self.config.file_bytes));
+            } else if may_create && self.is_referred_to() {
+                self.spare = Spare::Creating(FileCreation::allocate(file, self.config.file_bytes));
             } else if may_create {
                 self.spare = Spare::Creating(FileCreation::new(file, self.config.file_bytes));
             }
@@ -269,7 +301,11 @@ impl Wal {
                 self.full = true;
                 events.push(WalEvent::Full);
             }
-        } else if creation.is_ready() && self.full && !self.in_flight.as_ref().is_some_and(|write| write.had_no_room) {
+        } else if creation.is_ready()
+            && self.full
+            && !waits_for_room
+            && !self.in_flight.as_ref().is_some_and(|write| write.had_no_room)
+        {
             self.full = false;
             events.push(WalEvent::Room);
         }
@@ -285,21 +321,43 @@ impl Wal {
     /// A start on a full disk may continue a file from a run with a larger `file_bytes`. The current file is never
     /// released, so filling that one could use up the whole budget.
     fn leaves_large_file(&self) -> bool {
-        let has_spare = matches!(&self.spare, Spare::Creating(creation) if creation.is_ready());
-        has_spare && self.current.offset >= self.config.file_bytes
+        self.has_spare() && self.current.offset >= self.config.file_bytes
     }
 
-    fn start_write(&mut self, effects: &mut Effects, ids: &mut OperationIds, events: &mut Vec<WalEvent>) {
+    /// A quiet node would take hours to fill a file that is only allocated, with slower syncs all the while.
+    fn leaves_allocated_file(&self) -> bool {
+        self.current.is_only_allocated && !self.load.is_heavy() && !self.full && self.has_spare()
+    }
+
+    fn has_spare(&self) -> bool {
+        matches!(&self.spare, Spare::Creating(creation) if creation.is_ready())
+    }
+
+    fn start_write(
+        &mut self,
+        now: Monotonic,
+        effects: &mut Effects,
+        ids: &mut OperationIds,
+        events: &mut Vec<WalEvent>,
+    ) {
         if self.queue.is_empty() {
             return;
         }
-        if self.is_file_over() || self.leaves_large_file() {
+        if self.leaves_allocated_file() {
+            self.pool.avoid(self.current.sequence);
+        }
+        if self.is_file_over() || self.leaves_large_file() || self.leaves_allocated_file() {
             let Spare::Creating(creation) = &self.spare else { return };
             if !creation.is_ready() {
                 return;
             }
             let sequence = creation.file();
-            let next = OpenFile { sequence, offset: 0, size: creation.size() };
+            let next = OpenFile {
+                sequence,
+                offset: 0,
+                size: creation.size(),
+                is_only_allocated: creation.is_only_allocated(),
+            };
             let full = std::mem::replace(&mut self.current, next);
             if full.size > self.config.file_bytes {
                 self.surplus += full.offset.saturating_sub(self.config.file_bytes);
@@ -307,9 +365,17 @@ impl Wal {
             self.older.insert(full.sequence, full.bytes());
             self.spare = Spare::Wanted { file: FileSequence(sequence.0 + 1) };
         }
-        let next = self.queue.pop_front().expect("the queue of WAL writes is not empty");
+        let mut next = self.queue.pop_front().expect("the queue of WAL writes is not empty");
+        self.load.add_write(
+            now,
+            next.length_on_disk(&self.previous_directory),
+            next.short_run_bytes(&self.previous_directory),
+        );
+        if self.is_referred_to() {
+            next.sort_by_group();
+        }
         let (number, since, bytes, has_records) = (next.number, next.since, next.bytes(), !next.is_empty());
-        let OpenFile { sequence: file, offset, size } = self.current;
+        let OpenFile { sequence: file, offset, size, .. } = self.current;
         // Recovery rebuilds a damaged header inside a file without this flag.
         let opens = number == self.opening && offset == 0;
         let location = WriteLocation { file, file_bytes: size, offset, opens };
@@ -453,7 +519,47 @@ impl Wal {
         }
     }
 
-    /// Prevents a file with unreadable sectors from being recycled.
+    pub fn set_referring(&mut self, referring: Referring) {
+        self.referring = referring;
+    }
+
+    /// Whether the WAL has lately written much, and mostly in long runs of one group.
+    pub fn has_heavy_load(&self) -> bool {
+        self.load.is_heavy()
+    }
+
+    /// Whether the batches that are applied now should stay in the WAL.
+    pub fn is_referred_to(&self) -> bool {
+        self.referring == Referring::UnderLoad && self.load.is_heavy() && !self.full
+    }
+
+    /// Promises to keep a file after its release, so that a segment may refer to it. False if it is released already.
+    #[must_use]
+    pub fn keep(&mut self, file: FileSequence) -> bool {
+        let is_in_log = file == self.current.sequence || self.older.contains_key(&file);
+        if is_in_log {
+            self.pool.keep(FileRange::of(file));
+        }
+        is_in_log
+    }
+
+    /// Whether start-up has found references to the WAL, or any may have been made since.
+    pub fn is_referenced(&self) -> bool {
+        self.pool.is_referenced()
+    }
+
+    /// The kept files, with their sizes in bytes.
+    pub fn kept_files(&self) -> &BTreeMap<FileSequence, u64> {
+        self.pool.kept()
+    }
+
+    /// Frees a kept file for recycling or removal. No segment may need it, even after a crash.
+    pub fn free_kept(&mut self, file: FileSequence) {
+        sometimes!(KeptFileFreed);
+        self.pool.free_kept(file);
+    }
+
+    /// Prevents a file from being recycled.
     pub fn avoid(&mut self, file: FileSequence) {
         self.pool.avoid(file);
     }
@@ -486,7 +592,7 @@ impl Wal {
         self.config.budget_bytes - WAL_RESERVED_FILES * self.config.file_bytes
     }
 
-    /// The size of all files: live, preallocated and released.
+    /// The size of all files: live, preallocated and released, but not kept.
     pub fn disk_bytes(&self) -> u64 {
         self.older.values().sum::<u64>() + self.current.bytes() + self.config.file_bytes + self.pool.bytes()
     }

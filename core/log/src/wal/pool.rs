@@ -2,7 +2,8 @@
 //!
 //! Invariants: a file leaves the pool once and keeps its name until then. A file whose records recovery rewrote is held
 //! until a later write proves the rewrite durable. Only files of the configured size and without bad sectors are
-//! recycled: recovery could not tell a bad sector after the log's end from a lost write.
+//! recycled: recovery could not tell a bad sector after the log's end from a lost write. A file that segments may refer to
+//! is *kept* until the caller frees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use kauri_base::{
 };
 
 use super::Removal;
+use crate::record::FileRange;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
@@ -19,8 +21,12 @@ pub(crate) struct Pool {
     free: BTreeSet<FileSequence>,
     /// Files that may not be overwritten yet, with their sizes.
     held: BTreeMap<FileSequence, u64>,
+    /// Contains every file that a segment may refer to. It only grows.
+    referenced: Option<FileRange>,
+    /// With their sizes, which count as segments do, and not for the WAL's budget.
+    kept: BTreeMap<FileSequence, u64>,
     obsolete: BTreeMap<FileSequence, u64>,
-    /// Files with bad sectors, released or not.
+    /// Files with bad sectors or unwritten blocks, released or not.
     avoided: BTreeSet<FileSequence>,
     removal: Option<(Removal, u64)>,
 }
@@ -31,14 +37,42 @@ impl Pool {
             file_bytes,
             free: BTreeSet::new(),
             held: BTreeMap::new(),
+            referenced: None,
+            kept: BTreeMap::new(),
             obsolete: BTreeMap::new(),
             avoided: BTreeSet::new(),
             removal: None,
         }
     }
 
-    /// A file that may be overwritten at once.
+    /// A file that the log no longer needs.
     pub(crate) fn add(&mut self, file: FileSequence, size: u64) {
+        if self.referenced.is_some_and(|referenced| referenced.contains(file)) {
+            self.kept.insert(file, size);
+        } else {
+            self.add_unreferenced(file, size);
+        }
+    }
+
+    /// Keeps these files when they are added.
+    pub(crate) fn keep(&mut self, files: FileRange) {
+        self.referenced = Some(self.referenced.map_or(files, |referenced| referenced.join(files)));
+    }
+
+    pub(super) fn is_referenced(&self) -> bool {
+        self.referenced.is_some()
+    }
+
+    pub(super) fn kept(&self) -> &BTreeMap<FileSequence, u64> {
+        &self.kept
+    }
+
+    pub(super) fn free_kept(&mut self, file: FileSequence) {
+        let size = self.kept.remove(&file).expect("a kept WAL file is freed once");
+        self.add_unreferenced(file, size);
+    }
+
+    fn add_unreferenced(&mut self, file: FileSequence, size: u64) {
         if size == self.file_bytes && !self.avoided.remove(&file) {
             self.free.insert(file);
         } else {
@@ -46,7 +80,7 @@ impl Pool {
         }
     }
 
-    /// Prevents a file with unreadable sectors from being recycled.
+    /// Prevents a file from being recycled.
     pub(crate) fn avoid(&mut self, file: FileSequence) {
         if self.free.remove(&file) {
             self.obsolete.insert(file, self.file_bytes);
@@ -82,7 +116,7 @@ impl Pool {
         self.free.is_empty() && self.held.iter().any(is_usable)
     }
 
-    /// The size of all files, including those being removed.
+    /// The size of all files that are not kept, including those being removed.
     pub(crate) fn bytes(&self) -> u64 {
         let free = self.free.len() as u64 * self.file_bytes;
         let sizes = self.held.values().chain(self.obsolete.values());

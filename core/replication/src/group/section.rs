@@ -136,10 +136,15 @@ impl Group {
 
     /// The file that holds an entry; `None` if the entry is not written yet, faulty, or not in the log.
     pub fn file_of(&self, index: LogIndex) -> Option<EntryFile> {
+        self.location_of(index).map(|location| location.file)
+    }
+
+    /// Where the payload of an entry is on disk, unless it is damaged there.
+    pub fn location_of(&self, index: LogIndex) -> Option<EntryLocation> {
         let log = self.log();
         let is_present = log.truncated_index() < index && index <= log.last_log_index();
         // A damaged payload is never read, so its file need not be kept.
-        (is_present && !log.is_faulty(index)).then(|| log.location(index)).flatten().map(|location| location.file)
+        (is_present && !log.is_faulty(index)).then(|| log.location(index)).flatten()
     }
 
     /// The files that hold the entries from `first` on.

@@ -219,10 +219,11 @@ impl Repair {
         let Divergences { leaving, files, .. } = &mut self.divergences;
         if let Some((id, given_up)) = leaving.last_key_value().filter(|_| files.is_idle()) {
             let replica = &host.replicas[id];
-            if replica.partition().is_some_and(|partition| partition.log.unsynced_bytes() > 0) {
-                host.storage.flush(*id);
-            } else if replica.partition().is_some() {
-                files.keep(*given_up, unapplied_batches(replica).flat_map(|batch| batch.bytes().to_vec()).collect());
+            if let Some(partition) = replica.partition() {
+                if host.storage.complete_files(&partition.log) {
+                    files
+                        .keep(*given_up, unapplied_batches(replica).flat_map(|batch| batch.bytes().to_vec()).collect());
+                }
             } else if !replica.is_rebuilding() {
                 files.keep(*given_up, replica.machine.image().into());
             }

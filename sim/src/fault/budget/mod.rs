@@ -32,9 +32,10 @@ use std::{
 
 use bytes::Bytes;
 use kauri_core::{
-    ids::{GroupId, LogIndex, Offset},
+    ids::{FileSequence, GroupId, LogIndex, Offset},
     io::{Directory, FileName, SegmentFile},
-    limits::segment_chunk_bytes,
+    limits::{segment_chunk_bytes, segment_stripe_bytes},
+    log::segment::SegmentId,
 };
 use kauri_protocol::records::Batches;
 
@@ -45,7 +46,7 @@ use crate::{
     plan::{DiskBudget, Plan},
     rng::Rng,
     world::{
-        disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
+        disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue, segments::LIST_BYTES},
         node::node_id,
     },
 };
@@ -186,22 +187,37 @@ impl<'a> DurableBytes<'a> {
                     log.writes.iter().enumerate().find(|(_, write)| {
                         write.file == sequence && write.offset < sector.end && sector.start < write.end
                     });
-                match touched {
+                let impact = match touched {
                     Some((position, write)) => self.impact_on_write(node, log, position, write, &sector),
                     None => DamageImpact::Nothing,
+                };
+                let chunks = self.chunks_in_wal(node, sequence, &pages(at, 1));
+                match impact {
+                    DamageImpact::Nothing if !chunks.is_empty() => DamageImpact::Data(chunks),
+                    DamageImpact::Data(entries) => DamageImpact::Data([entries, chunks].concat()),
+                    other => other,
                 }
             }
             FileName::Segment { group, base, kind: SegmentFile::Log } => {
-                let bytes = self.disks[node].durable_content(file, sector.start, 512).unwrap_or_default();
-                let next = self.next_base(node, group, base);
-                DamageImpact::Data(vec![DamagedData::Segment { group, file, offset: sector.start, bytes, next }])
+                DamageImpact::Data(vec![self.part_of_segment(
+                    node,
+                    SegmentId { group, base },
+                    sector.start as usize,
+                    512,
+                )])
             }
             FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
                 // Count the whole segment as damaged, because rebuilding its checksums needs an intact copy of it.
-                let log = FileName::Segment { group, base, kind: SegmentFile::Log };
-                let bytes = self.disks[node].durable_content(log, 0, usize::MAX).unwrap_or_default();
-                let next = self.next_base(node, group, base);
-                DamageImpact::Data(vec![DamagedData::Segment { group, file: log, offset: 0, bytes, next }])
+                DamageImpact::Data(vec![self.part_of_segment(node, SegmentId { group, base }, 0, usize::MAX)])
+            }
+            FileName::Segment { group, base, kind: SegmentFile::References } => {
+                let offset = at as usize / LIST_BYTES * segment_stripe_bytes();
+                DamageImpact::Data(vec![self.part_of_segment(
+                    node,
+                    SegmentId { group, base },
+                    offset,
+                    segment_stripe_bytes(),
+                )])
             }
             FileName::Compacted { group, .. } => match compacted::newest(self.disks[node], group) {
                 Some((newest, until)) if newest == file => {
@@ -212,7 +228,7 @@ impl<'a> DurableBytes<'a> {
             },
             // The node might fall back to an older checkpoint, but the budget does not model that.
             FileName::Checkpoint(_) | FileName::Image { .. } => DamageImpact::Node("a checkpoint is damaged"),
-            FileName::Diverged(_) => DamageImpact::Nothing,
+            FileName::Diverged(_) | FileName::Reserve => DamageImpact::Nothing,
             FileName::Identity | FileName::IdentityNew => {
                 let half = self.disks[node].durable_content(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
                 let other = if at < half as u64 { half as u64 } else { 0 };
@@ -226,6 +242,33 @@ impl<'a> DurableBytes<'a> {
                 }
             }
         }
+    }
+
+    fn part_of_segment(&self, node: usize, segment: SegmentId, offset: usize, length: usize) -> DamagedData {
+        let file = segment.file(SegmentFile::Log);
+        let offset = offset as u64;
+        let bytes = self.disks[node].durable_segment(file, offset, length).unwrap_or_default();
+        let next = self.next_base(node, segment.group, segment.base);
+        DamagedData::Segment { group: segment.group, file, offset, bytes, next }
+    }
+
+    /// The chunks that have bytes in a part of a WAL file.
+    fn chunks_in_wal(&self, node: usize, file: FileSequence, range: &std::ops::Range<u64>) -> Vec<DamagedData> {
+        let disk = self.disks[node];
+        let mut found = Vec::new();
+        for log in disk.names() {
+            let FileName::Segment { group, base, kind: SegmentFile::Log } = log else { continue };
+            let chunks = (0..disk.lists_of(log)).filter_map(|stripe| disk.list_of(log, stripe)).flatten();
+            for chunk in chunks.filter(|chunk| chunk.lies_in(file, range)) {
+                found.push(self.part_of_segment(
+                    node,
+                    SegmentId { group, base },
+                    chunk.position,
+                    segment_chunk_bytes(),
+                ));
+            }
+        }
+        found
     }
 
     /// The base offset of the segment after `base` on a node.
@@ -357,7 +400,7 @@ impl<'a> DurableBytes<'a> {
             let pages = pages(*offset, bytes.len());
             let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
             *offset = pages.start;
-            *bytes = self.disks[node].durable_content(*file, pages.start, length).unwrap_or_default();
+            *bytes = self.disks[node].durable_segment(*file, pages.start, length).unwrap_or_default();
         }
     }
 
@@ -365,7 +408,7 @@ impl<'a> DurableBytes<'a> {
     /// damage hides the boundaries, the range extends to the chunk's edges.
     fn widen_to_batches(&self, node: usize, piece: &mut DamagedData) {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
-        let content = self.disks[node].durable_content(*file, 0, usize::MAX).unwrap_or_default();
+        let content = self.disks[node].durable_segment(*file, 0, usize::MAX).unwrap_or_default();
         let range = *offset..*offset + bytes.len() as u64;
         let chunk = segment_chunk_bytes() as u64;
         let (mut start, mut end) = (range.start / chunk * chunk, range.end.next_multiple_of(chunk));
@@ -380,7 +423,7 @@ impl<'a> DurableBytes<'a> {
             }
         }
         let length = usize::try_from(end - start).expect("simulated files fit into memory");
-        (*offset, *bytes) = (start, self.disks[node].durable_content(*file, start, length).unwrap_or_default());
+        (*offset, *bytes) = (start, self.disks[node].durable_segment(*file, start, length).unwrap_or_default());
     }
 
     /// Whether the group could be recovered from this node's copy alone.
@@ -435,7 +478,7 @@ impl<'a> DurableBytes<'a> {
                 let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
                 let exists = self.disks[node].readable(*file, pages.start, length).is_some()
                     && self.disks[node]
-                        .durable_content(*file, *offset, bytes.len())
+                        .durable_segment(*file, *offset, bytes.len())
                         .is_some_and(|found| found == *bytes);
                 exists || self.has_compacted(node, *group, *next)
             }

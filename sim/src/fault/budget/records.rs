@@ -47,7 +47,9 @@ impl DurableBytes<'_> {
                     usize::MAX,
                 );
                 let (_, first) = first_batch(group, base, &side.unwrap_or_default());
-                let batches = whole(disk.readable(file, first as u64, size.saturating_sub(first)).unwrap_or_default());
+                let readable = disk.readable(file, first as u64, size.saturating_sub(first));
+                let content = readable.and_then(|_| disk.durable_segment(file, first as u64, usize::MAX));
+                let batches = whole(content.unwrap_or_default());
                 // Skip the batches of a snapshot transfer whose state, which arrives last, is not installed yet.
                 let applied = batches.take_while(|batch| batch.header().base_offset < end.0);
                 records.extend(applied.flat_map(|batch| values_of(&batch)));

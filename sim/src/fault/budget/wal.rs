@@ -109,7 +109,8 @@ impl Log {
     pub(super) fn read(disk: &Disk, known: &mut ParsedFiles) -> Self {
         let mut writes: Vec<Rc<Write>> = Vec::new();
         let mut before = std::mem::take(&mut known.writes);
-        for (file, size) in disk.durable_files(DiskRegion::Wal) {
+        let files = disk.durable_files(DiskRegion::Wal);
+        for &(file, size) in &files {
             let FileName::Wal(sequence) = file else { continue };
             let (snapshot, known) =
                 known.writes.entry(sequence).or_insert_with(|| before.remove(&sequence).unwrap_or_default());
@@ -119,6 +120,10 @@ impl Log {
                     // A file's first write records where the log ended before. Drop all writes after that position.
                     let end = write.previous;
                     writes.retain(|before| before.file < end.0 || (before.file == end.0 && before.offset < end.1));
+                    if !files.iter().any(|(file, _)| *file == FileName::Wal(end.0)) {
+                        // The files before this gap are only kept for segments.
+                        writes.clear();
+                    }
                 }
                 writes.push(write);
             }

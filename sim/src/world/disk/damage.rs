@@ -65,10 +65,21 @@ impl File {
 }
 
 impl Disk {
-    /// The total size of all files.
+    /// The total size of all files, without the holes of segments.
     pub(super) fn used(&self) -> u64 {
-        let previous = self.previous.values().flatten().map(|(_, file)| file);
-        self.entries.all().filter_map(|(_, inode)| self.files.get(&inode)).chain(previous).map(File::size).sum()
+        let previous = self.previous.values().flatten().map(|(name, file)| (*name, file));
+        let current = self.entries.all().filter_map(|(name, inode)| Some((name, self.files.get(&inode)?)));
+        let holes =
+            |name, file: &File| if DiskRegion::Log.holds(name) { file.cache.hole_bytes(0, file.size()) } else { 0 };
+        current.chain(previous).map(|(name, file)| file.size() - holes(name, file)).sum()
+    }
+
+    /// How much [`Disk::used`] grows by a write.
+    pub(super) fn growth(&self, name: FileName, written: Range<u64>) -> u64 {
+        let extension = written.end.saturating_sub(self.size(name));
+        let Some(file) = self.of(name).filter(|_| DiskRegion::Log.holds(name)) else { return extension };
+        let filled = file.cache.hole_bytes(written.start, written.end.min(file.size()));
+        extension + filled - file.cache.hole_bytes(file.size(), written.start)
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {

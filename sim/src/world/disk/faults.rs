@@ -136,6 +136,7 @@ impl OperationFaults {
         let read = match action {
             DiskAction::Read { file, offset, .. } => Some((file, offset)),
             DiskAction::Create { .. }
+            | DiskAction::Allocate { .. }
             | DiskAction::Write { .. }
             | DiskAction::Sync { .. }
             | DiskAction::SyncDirectory { .. }
@@ -255,6 +256,7 @@ impl OperationFaults {
 fn is_change(action: &DiskAction) -> bool {
     match action {
         DiskAction::Create { .. }
+        | DiskAction::Allocate { .. }
         | DiskAction::Write { .. }
         | DiskAction::Sync { .. }
         | DiskAction::SyncDirectory { .. }
@@ -268,12 +270,12 @@ fn is_change(action: &DiskAction) -> bool {
 
 /// Returns `None` if the operation fits on the disk. Otherwise returns the part of it that fits, if any.
 fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<DiskAction>> {
-    let (file, end) = match action {
-        DiskAction::Create { file, size } => (*file, *size),
+    let (file, written) = match action {
+        DiskAction::Create { file, size } | DiskAction::Allocate { file, size } => (*file, 0..*size),
         DiskAction::Write { file, offset, slices } => {
-            (*file, offset + slices.iter().map(|slice| slice.len() as u64).sum::<u64>())
+            (*file, *offset..offset + slices.iter().map(|slice| slice.len() as u64).sum::<u64>())
         }
-        DiskAction::Truncate { file, length } => (*file, *length),
+        DiskAction::Truncate { file, length } => (*file, *length..*length),
         DiskAction::Sync { .. }
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Read { .. }
@@ -282,7 +284,8 @@ fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<Disk
         | DiskAction::Remove { .. }
         | DiskAction::List { .. } => return None,
     };
-    let growth = end.saturating_sub(disk.size(file));
+    let end = written.end;
+    let growth = disk.growth(file, written);
     let room = capacity.saturating_sub(disk.used());
     if growth <= room {
         return None;
@@ -290,6 +293,7 @@ fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<Disk
     // The disk fills up partway through the operation.
     Some(match action {
         DiskAction::Create { file, size } => Some(DiskAction::Create { file: *file, size: room.min(*size) }),
+        DiskAction::Allocate { file, size } => Some(DiskAction::Allocate { file: *file, size: size - growth + room }),
         DiskAction::Write { file, offset, slices } => {
             let fits = (end - growth + room).saturating_sub(*offset);
             super::file::Change::write(*offset, slices.clone()).prefix(fits).into_write(*file)

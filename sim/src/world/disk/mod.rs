@@ -16,6 +16,7 @@ mod power;
 #[cfg(test)]
 mod power_tests;
 pub mod queue;
+pub(crate) mod segments;
 pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -78,6 +79,11 @@ impl Disk {
                 self.file(inode).change(sequence, Change::Resize { size: 0 });
                 let sequence = self.next_sequence();
                 self.file(inode).change(sequence, Change::Zero { offset: 0, length: size });
+            }
+            DiskAction::Allocate { file, size } => {
+                let inode = self.open_or_create(file);
+                let sequence = self.next_sequence();
+                self.file(inode).change(sequence, Change::Resize { size });
             }
             DiskAction::Write { file, offset, slices } => {
                 let inode = self.open_or_create(file);

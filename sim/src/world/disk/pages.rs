@@ -110,6 +110,13 @@ impl Pages {
         Some(if found == 0 { position } else { position - within as u64 + (found * PAGE_BYTES) as u64 })
     }
 
+    /// The bytes of the whole pages within a range that were never written, also beyond the end of the file.
+    pub(super) fn hole_bytes(&self, start: u64, end: u64) -> u64 {
+        let (first, _) = locate(start.next_multiple_of(PAGE_BYTES as u64));
+        let (after, _) = locate(end);
+        ((first..after).filter(|page| self.page(*page).is_none()).count() * PAGE_BYTES) as u64
+    }
+
     /// The length of the prefix whose pages are shared with `other`; `u64::MAX` if all are.
     pub(super) fn same_until(&self, other: &Self) -> u64 {
         let is_same = |page: usize| match (self.page(page), other.page(page)) {

@@ -163,7 +163,8 @@ impl Queue {
             }
             DiskAction::Read { length, .. } => (self.speed.operation, *length as u64),
             DiskAction::Sync { .. } | DiskAction::SyncDirectory { .. } => (self.speed.sync, 0),
-            DiskAction::Truncate { .. }
+            DiskAction::Allocate { .. }
+            | DiskAction::Truncate { .. }
             | DiskAction::Rename { .. }
             | DiskAction::Previous(_)
             | DiskAction::Remove { .. }
@@ -279,6 +280,7 @@ fn boundary(action: &DiskAction, wal: bool) -> Option<Boundary> {
         DiskAction::Write { .. } if wal => Some(Boundary::WalWritten),
         DiskAction::Sync { .. } if wal => Some(Boundary::WalSynced),
         DiskAction::Create { .. }
+        | DiskAction::Allocate { .. }
         | DiskAction::Write { .. }
         | DiskAction::Sync { .. }
         | DiskAction::SyncDirectory { .. }

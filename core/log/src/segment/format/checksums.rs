@@ -324,7 +324,7 @@ impl Damage {
                 let entry = |at: u64| (at - entry_offset(0)) / ENTRY_BYTES as u64;
                 Some(entry(self.offset)..entry(end))
             }
-            SegmentFile::Log | SegmentFile::Checksums => None,
+            SegmentFile::Log | SegmentFile::Checksums | SegmentFile::References => None,
         }
     }
 }

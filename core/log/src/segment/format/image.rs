@@ -17,7 +17,9 @@ use super::{
     content::{Content, ContentCrc, without_end},
     last_block::BLOCK,
     position::{Begin, Position, chunk_size, chunks_in},
+    references::References,
 };
+use crate::record::FileRange;
 
 const VERSION: u16 = 2;
 const HEAD_BYTES: usize = 48;
@@ -28,6 +30,8 @@ const APPLIED: u16 = 1;
 const APPLIED_WITHOUT_CRC: u16 = 2;
 const CLOSED: u32 = 1;
 const HAS_TIMESTAMP: u32 = 2;
+/// From feature level 2 on.
+const HAS_REFERENCES: u32 = 4;
 
 /// A partition's log at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +73,7 @@ pub(crate) struct SegmentImage {
     pub(crate) proven_chunks: u32,
     /// The entries of the remaining chunks, including a partial one.
     pub(crate) entries: Vec<ChunkEntry>,
+    pub(crate) references: Option<References>,
 }
 
 /// The progress of a state machine that is behind its log.
@@ -175,9 +180,11 @@ impl LogImage {
     pub fn encoded_bytes(&self) -> usize {
         let applied = if self.applied.is_some() { APPLIED_BYTES } else { 0 };
         let entries: usize = self.segments.iter().map(|segment| segment.entries.len() * ENTRY_FIELDS_BYTES).sum();
+        let references = self.segments.iter().filter(|segment| segment.references.is_some()).count();
         HEAD_BYTES
             + BEGIN_BYTES
             + applied
+            + references * References::ENCODED_BYTES
             + self.segments.len() * SEGMENT_BYTES
             + entries
             + self.partial_block.len()
@@ -210,7 +217,9 @@ impl LogImage {
             head.put_u32_le(applied.rest_crc.unwrap_or(0));
         }
         for segment in &self.segments {
-            let flags = u32::from(segment.closed) * CLOSED + u32::from(segment.max_timestamp.is_some()) * HAS_TIMESTAMP;
+            let flags = u32::from(segment.closed) * CLOSED
+                + u32::from(segment.max_timestamp.is_some()) * HAS_TIMESTAMP
+                + u32::from(segment.references.is_some()) * HAS_REFERENCES;
             let (timestamp, offset) = segment.max_timestamp.unwrap_or((0, Offset(0)));
             head.put_i64_le(segment.base.0);
             head.put_u32_le(segment.bytes);
@@ -220,6 +229,9 @@ impl LogImage {
             head.put_i64_le(segment.first_timestamp);
             head.put_u32_le(segment.proven_chunks);
             head.put_u32_le(count(segment.entries.len()));
+            if let Some(references) = &segment.references {
+                references.encode(&mut head);
+            }
             segment.entries.iter().for_each(|entry| entry.encode(&mut head));
         }
         head.put_slice(&self.partial_block);
@@ -426,6 +438,17 @@ impl LogImage {
         self.applied.is_some_and(|applied| applied.next_offset < self.begin.offset)
     }
 
+    /// The WAL files that the image's segments may refer to.
+    pub fn referenced_files(&self) -> Option<FileRange> {
+        self.segments.iter().filter_map(|segment| Some(segment.references?.files)).reduce(FileRange::join)
+    }
+
+    /// `None` also if the image lacks the segment.
+    pub(crate) fn references_of(&self, base: Offset) -> Option<References> {
+        let number = self.segments.binary_search_by_key(&base, |segment| segment.base).ok()?;
+        self.segments[number].references
+    }
+
     /// The base offsets of the image's segments.
     pub fn segments(&self) -> impl Iterator<Item = Offset> + '_ {
         self.segments.iter().map(|segment| segment.base)
@@ -475,6 +498,12 @@ impl SegmentImage {
         let proven_chunks = bytes.get_u32_le();
         let entries = bytes.get_u32_le() as usize;
         let invalid = LogImageError::Segment { number };
+        let references = if flags & HAS_REFERENCES == 0 {
+            None
+        } else {
+            let references = References::decode(bytes).filter(|it| it.listed_bytes() <= u64::from(length));
+            Some(references.ok_or(invalid)?)
+        };
         let full = chunks_in(u64::from(length));
         let closed = flags & CLOSED != 0;
         let wanted = match full.checked_sub(proven_chunks as usize) {
@@ -502,6 +531,7 @@ impl SegmentImage {
             closed,
             proven_chunks,
             entries: entries.ok_or(invalid)?,
+            references,
         })
     }
 }

@@ -9,6 +9,7 @@ mod image;
 mod index;
 pub(super) mod last_block;
 mod position;
+pub(super) mod references;
 
 pub use self::{
     batch::AppliedBatch,
@@ -16,6 +17,7 @@ pub use self::{
     content::Content,
     damage::{Damage, DamageKind, ReadError, RecoveryError},
     image::{LogImage, LogImageError},
+    references::{Extent, References, SegmentId, listed_bytes},
 };
 pub(super) use self::{
     batch::{BatchHeader, applied_batch, batches, check_header},

@@ -15,7 +15,7 @@ use kauri_protocol::crc;
 use super::damage_marks::Marks;
 use crate::segment::format::{
     BatchHeader, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, IndexEntry, Position,
-    ProvenChunks, Salvaged, SegmentImage, checksums, chunk_size, chunks_in,
+    ProvenChunks, References, Salvaged, SegmentId, SegmentImage, checksums, chunk_size, chunks_in,
 };
 
 #[derive(Debug)]
@@ -50,6 +50,8 @@ pub(crate) struct Segment {
     pub(crate) proven_closing: Option<Closing>,
     /// Both files exist and their directory was synced since.
     pub(crate) created: bool,
+    /// Set once a flush has begun to write the reference file.
+    pub(crate) references: Option<References>,
     pub(crate) marks: Marks,
     pub(crate) discarded: Discarded,
     /// The CRC of a closed segment that a scrub found intact.
@@ -80,6 +82,7 @@ impl Segment {
             proven_chunks: 0,
             proven_closing: None,
             created: false,
+            references: None,
             marks: Marks::default(),
             discarded: Discarded::default(),
             digest: None,
@@ -130,7 +133,16 @@ impl Segment {
             segment.disk_rest_crc = rest_crc;
         }
         let (max_timestamp, first_timestamp) = (image.max_timestamp, Some(image.first_timestamp));
-        Self { bytes, next_offset, index, max_timestamp, first_timestamp, rest_crc, ..segment }
+        Self {
+            bytes,
+            next_offset,
+            index,
+            max_timestamp,
+            first_timestamp,
+            rest_crc,
+            references: image.references,
+            ..segment
+        }
     }
 
     /// Restores a closed segment. Its checksum file is loaded on demand.
@@ -145,6 +157,7 @@ impl Segment {
             first_timestamp: Some(image.first_timestamp),
             rolled: true,
             is_loaded: false,
+            references: image.references,
             proven_chunks: chunks_in(bytes),
             proven_closing: Some(Closing { bytes: rest, crc: 0 }),
             created: true,
@@ -227,8 +240,18 @@ impl Segment {
         FileName::Segment { group: self.group, base: self.base, kind: SegmentFile::Checksums }
     }
 
-    pub(crate) fn files(&self) -> [FileName; 2] {
-        [self.log_file(), self.checksum_file()]
+    pub(crate) fn id(&self) -> SegmentId {
+        SegmentId { group: self.group, base: self.base }
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = FileName> {
+        let reference_file = self.references.map(|_| self.id().file(SegmentFile::References));
+        [self.log_file(), self.checksum_file()].into_iter().chain(reference_file)
+    }
+
+    /// The number of synced reference lists.
+    pub(crate) fn lists(&self) -> u32 {
+        self.references.map_or(0, |references| references.lists)
     }
 
     /// The position after the last appended byte.
@@ -408,6 +431,7 @@ impl Segment {
             closed,
             proven_chunks: u32::try_from(proven).expect("a segment has fewer than 2^32 chunks"),
             entries,
+            references: self.references.filter(|references| references.lists > 0),
         }
     }
 

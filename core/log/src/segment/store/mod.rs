@@ -3,6 +3,7 @@
 mod damage_marks;
 mod file;
 mod operations;
+mod places;
 mod read;
 mod reader;
 mod segments;
@@ -14,6 +15,7 @@ mod writeback;
 
 pub use self::{
     file::LogSettings,
+    places::Place,
     read::{Read, ReadPlan, ReadResult},
     selection::Batches,
     snapshot_batches::AheadError,

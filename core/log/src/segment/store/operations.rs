@@ -28,7 +28,7 @@ enum Target {
 impl Operations {
     pub(crate) fn start(&mut self, issuer: Issuer, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
         let (verb, target) = match &action {
-            DiskAction::Create { file, .. } => ("creation", Target::File(*file)),
+            DiskAction::Create { file, .. } | DiskAction::Allocate { file, .. } => ("creation", Target::File(*file)),
             DiskAction::Write { file, .. } => ("write", Target::File(*file)),
             DiskAction::Sync { file } => ("sync", Target::File(*file)),
             DiskAction::SyncDirectory { directory } => ("sync", Target::Directory(*directory)),

@@ -3,17 +3,22 @@
 //! Invariant: a file is removed only after the WAL's trim record is durable. Then recovery from any checkpoint ignores
 //! it, and freeing space needs no new checkpoint. Recovery finds the files that a crash leaves.
 
+use std::collections::BTreeMap;
+
 use kauri_base::{
     ids::{Offset, OperationId},
     io::{DiskAction, DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds},
 };
 
-use super::operations::Operations;
+use super::{file::Segment, operations::Operations};
+use crate::record::FileRange;
 
 #[derive(Debug, Default)]
 pub(crate) struct Trimming {
     /// Files that wait for a durable trim record.
     awaiting_record: Vec<FileName>,
+    /// The WAL files that those segments refer to, by their base offsets.
+    referenced: BTreeMap<Offset, FileRange>,
     /// A trim record has been requested for all `awaiting_record` files.
     is_reported: bool,
     /// Files that can be removed now.
@@ -29,6 +34,17 @@ impl Trimming {
         let before = self.awaiting_record.len();
         self.awaiting_record.extend(files);
         self.is_reported &= self.awaiting_record.len() == before;
+    }
+
+    /// Adds segments that a checkpoint may list.
+    pub(crate) fn add_segments(&mut self, segments: &[Segment]) {
+        self.add(segments.iter().flat_map(Segment::files));
+        self.referenced.extend(segments.iter().filter_map(|segment| Some((segment.base, segment.references?.files))));
+    }
+
+    /// The WAL files that a restart would still need for trimmed segments.
+    pub(crate) fn referenced_files(&self) -> Option<FileRange> {
+        self.referenced.values().copied().reduce(FileRange::join)
     }
 
     /// Adds files that no checkpoint lists, and whose names may be reused.
@@ -53,6 +69,7 @@ impl Trimming {
     pub(crate) fn recorded(&mut self, begin: Offset) {
         let is_before = |file: &mut FileName| matches!(file, FileName::Segment { base, .. } if *base < begin);
         self.obsolete.extend(self.awaiting_record.extract_if(.., is_before));
+        self.referenced.retain(|base, _| *base >= begin);
     }
 
     pub(crate) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {

@@ -4,6 +4,8 @@
 //! segment. Checksum entries are batched, written, then synced. Invariant: an entry is written only after its chunk,
 //! and all entries of earlier segments, are synced.
 //!
+//! A flush either copies bytes into the `.log`, or *refers*: it appends lists to the reference file instead.
+//!
 //! The first flush after a restart also rewrites the last partial block; see [`partial_block`].
 //!
 //! The caller starts a flush by passing a budget.
@@ -11,16 +13,25 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, Issuer, LogComponent, OperationIds},
+    io::{
+        Directory, DiskAction, DiskError, DiskResult, Effects, Exit, Issuer, LogComponent, OperationIds, SegmentFile,
+    },
     limits::SEGMENT_WRITE_BYTES_MAX,
 };
 
 use super::{
     file::{LogSettings, Segment},
     operations::Operations,
+    places::{EncodedList, Places},
     tail::Tail,
 };
-use crate::segment::format::{Closing, Position, checksums, chunk_size, partial_block};
+use crate::{
+    record::FileRange,
+    segment::format::{
+        Closing, Position, References, checksums, chunk_size, partial_block,
+        references::{List, list_offset, stripe_size},
+    },
+};
 
 const DATA: Issuer = Issuer::Log(LogComponent::SegmentData);
 const CHECKSUMS: Issuer = Issuer::Log(LogComponent::SegmentChecksums);
@@ -36,6 +47,7 @@ pub(crate) struct Writeback {
     next_partial_block: Bytes,
     /// This process has not rewritten the partial last block yet. A killed process may have left it unsynced.
     may_be_torn: bool,
+    pub(crate) places: Places,
     data: DataStage,
     data_operations: Operations,
     /// The number of pending entries that triggers a write to the checksum file.
@@ -73,6 +85,8 @@ struct Job {
     new_file: bool,
     /// The flush also rewrites the previous segment's last block.
     with_partial_block: bool,
+    /// The files that the flush refers to. `None` if it copies.
+    refers_to: Option<FileRange>,
 }
 
 #[derive(Debug)]
@@ -104,6 +118,7 @@ impl Writeback {
             may_be_torn: !partial_block.is_empty(),
             partial_block,
             next_partial_block: Bytes::new(),
+            places: Places::default(),
             data: DataStage::Idle,
             data_operations: Operations::default(),
             checksum_stage: ChecksumStage::Idle,
@@ -129,6 +144,7 @@ impl Writeback {
     pub(crate) fn adopt(&mut self, disk_end: Position) {
         assert!(disk_end >= self.synced, "segments follow one another");
         self.synced = disk_end;
+        self.places.forget_flushed(disk_end);
         self.partial_block = Bytes::new();
         self.may_be_torn = false;
     }
@@ -170,6 +186,14 @@ impl Writeback {
         !self.data_operations.is_empty() || !self.checksum_operations.is_empty()
     }
 
+    /// The files that the flush in flight refers to.
+    pub(crate) fn refers_to(&self) -> Option<FileRange> {
+        match &self.data {
+            DataStage::Idle => None,
+            DataStage::Writing { job, .. } | DataStage::Syncing(job) => job.refers_to,
+        }
+    }
+
     /// Bytes on their way to the disk.
     pub(crate) fn writing(&self) -> u64 {
         match &self.data {
@@ -182,7 +206,7 @@ impl Writeback {
     /// bytes in that flush.
     pub(crate) fn poll(
         &mut self,
-        segments: &[Segment],
+        segments: &mut [Segment],
         tail: &mut Tail,
         budget: usize,
         effects: &mut Effects,
@@ -199,7 +223,7 @@ impl Writeback {
 
     fn write_data(
         &mut self,
-        segments: &[Segment],
+        segments: &mut [Segment],
         tail: &mut Tail,
         budget: usize,
         effects: &mut Effects,
@@ -212,7 +236,8 @@ impl Writeback {
         assert_eq!(from, segment.disk_end(), "a write begins where the file ends");
         let rewritten = self.rewrites(segments);
         let with_partial_block = rewritten.is_some_and(|rewritten| rewritten < number);
-        let job = Job { with_partial_block, ..job(number, segment, from, budget) };
+        let mut job = Job { with_partial_block, ..job(number, segment, from, budget) };
+        let lists = plan_lists(&self.places, segment, tail, &mut job);
         let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
         let mut slices = Vec::new();
         if with_partial_block {
@@ -223,12 +248,24 @@ impl Writeback {
             slices.push(self.partial_block.clone());
         }
         let offset = from - segment.start - slices.iter().map(|partial_block| partial_block.len() as u64).sum::<u64>();
-        slices.extend(tail.slices(from..job.target));
-        self.next_partial_block = partial_block(&slices, job.target - segment.start);
-        start(DiskAction::Write { file: segment.log_file(), offset, slices });
+        if lists.is_empty() {
+            slices.extend(tail.slices(from..job.target));
+            self.next_partial_block = partial_block(&slices, job.target - segment.start);
+            start(DiskAction::Write { file: segment.log_file(), offset, slices });
+        } else {
+            self.next_partial_block = Bytes::new();
+            if job.new_file {
+                // Every segment has a `.log`, even if it stays empty.
+                start(DiskAction::Write { file: segment.log_file(), offset: 0, slices: Vec::new() });
+            }
+        }
         if job.new_file {
             let header = checksums::encode_header(self.group, segment.base, segment.discarded);
             start(DiskAction::Write { file: segment.checksum_file(), offset: 0, slices: vec![header] });
+        }
+        if let Some(files) = job.refers_to {
+            sometimes!(FlushRefers);
+            start(begin_references(&mut segments[number], files, lists));
         }
         self.data = DataStage::Writing { job, full: false };
         job.target - from
@@ -241,7 +278,15 @@ impl Writeback {
         }
         let segment = &segments[job.segment];
         let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
-        start(sync_of(segment));
+        if job.refers_to.is_some() {
+            start(DiskAction::Sync { file: segment.id().file(SegmentFile::References) });
+            if segment.lists() == 0 && !job.new_file {
+                start(DiskAction::SyncDirectory { directory: Directory::Group(self.group) });
+            }
+        }
+        if job.refers_to.is_none() || job.new_file {
+            start(sync_of(segment));
+        }
         if job.with_partial_block {
             start(sync_of(&segments[job.segment - 1]));
         }
@@ -339,6 +384,13 @@ impl Writeback {
                 let segment = &mut segments[job.segment];
                 segment.synced(job.target - segment.start, job.rest_crc);
                 segment.created = true;
+                if job.refers_to.is_some() {
+                    let references =
+                        segment.references.as_mut().expect("a flush that refers has set the range of its segment");
+                    references.lists = stripes_in(job.target - segment.start);
+                    references.stripes += stripes_in(job.target - self.synced);
+                }
+                self.places.forget_flushed(job.target);
                 self.directories_synced = true;
                 self.synced = job.target;
                 self.partial_block = std::mem::take(&mut self.next_partial_block);
@@ -369,5 +421,51 @@ fn job(number: usize, segment: &Segment, from: Position, budget: usize) -> Job {
         let boundary = ((begin + budget) / chunk_size()).max(begin / chunk_size() + 1) * chunk_size();
         if boundary >= segment.bytes { (segment.end(), segment.rest().crc) } else { (segment.start + boundary, 0) }
     };
-    Job { segment: number, target, rest_crc, new_file: !segment.created, with_partial_block: false }
+    Job { segment: number, target, rest_crc, new_file: !segment.created, with_partial_block: false, refers_to: None }
+}
+
+/// Shortens a flush so that it only refers or only copies. Returns its lists, or none if it copies.
+fn plan_lists(places: &Places, segment: &Segment, tail: &mut Tail, job: &mut Job) -> Vec<EncodedList> {
+    let mut lists = Vec::new();
+    if places.is_empty() {
+        return lists;
+    }
+    let first = segment.disk_bytes / stripe_size();
+    let target = job.target - segment.start;
+    if segment.disk_bytes.is_multiple_of(stripe_size()) {
+        lists.extend((first..target / stripe_size()).map_while(|stripe| places.list(segment, tail, stripe)));
+    }
+    let end = if lists.is_empty() {
+        // The copy stops where the next flush can refer, or may do so once more batches have come.
+        let may_refer = |stripe: &u64| {
+            let is_growing = !segment.rolled && (stripe + 1) * stripe_size() > segment.bytes;
+            is_growing || places.list(segment, tail, *stripe).is_some()
+        };
+        (first + 1..target.div_ceil(stripe_size())).find(may_refer)
+    } else {
+        Some(first + lists.len() as u64)
+    };
+    if let Some(stripe) = end {
+        job.target = segment.start + stripe * stripe_size();
+        job.rest_crc = 0;
+    }
+    job.refers_to = lists.iter().map(|list| list.files).reduce(FileRange::join);
+    lists
+}
+
+/// Returns the write of the lists. The segment's range grows now, because the WAL may release `files` before the sync.
+fn begin_references(segment: &mut Segment, files: FileRange, lists: Vec<EncodedList>) -> DiskAction {
+    let first = References { files, lists: 0, stripes: 0, since: lists[0].since };
+    let references = segment.references.get_or_insert(first);
+    references.files = references.files.join(files);
+
+    let copied = u64::from(segment.lists())..segment.disk_bytes / stripe_size();
+    let offset = list_offset(copied.start);
+    let empty = copied.map(|stripe| List::default().encode(segment.id(), stripe).expect("an empty list fits"));
+    let slices = empty.chain(lists.into_iter().map(|list| list.block)).collect();
+    DiskAction::Write { file: segment.id().file(SegmentFile::References), offset, slices }
+}
+
+fn stripes_in(bytes: u64) -> u32 {
+    u32::try_from(bytes / stripe_size()).expect("a segment is smaller than 4 GiB")
 }

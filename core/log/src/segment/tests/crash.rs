@@ -156,6 +156,7 @@ fn written_bytes(action: &DiskAction) -> usize {
     match action {
         DiskAction::Write { slices, .. } => slices.iter().map(Bytes::len).sum(),
         DiskAction::Create { .. }
+        | DiskAction::Allocate { .. }
         | DiskAction::Sync { .. }
         | DiskAction::SyncDirectory { .. }
         | DiskAction::Read { .. }

@@ -254,6 +254,7 @@ fn a_restoration_reads_only_one_checksum_file() {
             DiskAction::Sync { .. }
             | DiskAction::Truncate { .. }
             | DiskAction::Create { .. }
+            | DiskAction::Allocate { .. }
             | DiskAction::Write { .. }
             | DiskAction::SyncDirectory { .. }
             | DiskAction::Rename { .. }
