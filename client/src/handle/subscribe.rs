@@ -43,6 +43,7 @@ pub struct Subscribe {
     needs_group: Option<&'static str>,
     partitions: Option<BTreeSet<i32>>,
     is_transactional: bool,
+    may_create_topics: bool,
 }
 
 impl Subscribe {
@@ -55,6 +56,7 @@ impl Subscribe {
             needs_group: None,
             partitions: None,
             is_transactional: false,
+            may_create_topics: true,
         }
     }
 
@@ -115,6 +117,11 @@ impl Subscribe {
     /// Commits only by [`Subscription::commit`] and [`Subscription::commit_offsets`].
     pub fn manual_commits(self) -> Self {
         self.of_group("manual_commits", |config| config.commits = CommitMode::Manual)
+    }
+
+    /// Fails for a missing topic, even if the client and the broker would create it.
+    pub fn existing_topics_only(self) -> Self {
+        Self { may_create_topics: false, ..self }
     }
 
     /// Commits only in transactions; see [`Transactions::begin_with`](crate::Transactions::begin_with).
@@ -193,7 +200,7 @@ impl Subscribe {
 
     /// The partitions to read without a group.
     async fn find_partitions(&self) -> Result<Vec<(Str, i32)>> {
-        let creates = self.client.settings.producer.create_topics;
+        let creates = self.may_create_topics && self.client.settings.producer.create_topics;
         let mut topics = self.client.admin().wait_for_topics(&self.group.topics, creates).await?;
         let mut topic_partitions = Vec::new();
         for name in &self.group.topics {

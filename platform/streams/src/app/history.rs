@@ -97,7 +97,7 @@ impl History {
         if end == 0 {
             return Ok(history);
         }
-        let subscribe = kauri.subscribe(topic).partitions([0]).start(Start::Earliest);
+        let subscribe = kauri.subscribe(topic).existing_topics_only().partitions([0]).start(Start::Earliest);
         let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
         while let Some(record) = records.next_until(&[(topic, 0, end)]).await? {
             let format = record.header(FORMAT_HEADER).unwrap_or_default();

@@ -164,7 +164,8 @@ pub(super) async fn has_records(kauri: &Client, topic: &str, from: impl Fn(i32) 
     for (partition, offsets) in offsets {
         let start = from(partition).max(offsets.start);
         if start < offsets.end {
-            let subscribe = kauri.subscribe(topic).partitions([partition]).start(Start::Offset(start));
+            let subscribe =
+                kauri.subscribe(topic).existing_topics_only().partitions([partition]).start(Start::Offset(start));
             let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
             if records.next_until(&[(topic, partition, offsets.end)]).await?.is_some() {
                 return Ok(true);

@@ -47,7 +47,7 @@ async fn check_sample(kauri: &Client, changelog: &str, check: &EntryCheck) -> Re
         return Ok(());
     };
     let start = Start::Offset(offsets.start.max(offsets.end - SAMPLE_OFFSETS));
-    let subscribe = kauri.subscribe(changelog).partitions([partition]).start(start);
+    let subscribe = kauri.subscribe(changelog).existing_topics_only().partitions([partition]).start(start);
     let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
     // The last stable offset, because a crash may have left a transaction open.
     let end = records.end_offset(changelog, partition).await?;

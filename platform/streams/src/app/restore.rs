@@ -242,7 +242,7 @@ impl<'a> Restore<'a> {
         }
         self.report(0, end - checkpoint.position);
         let _permit = self.instance.restores.acquire().await.expect("the semaphore of restores is never closed");
-        let subscribe = self.instance.kauri.subscribe(topic).partitions([partition]);
+        let subscribe = self.instance.kauri.subscribe(topic).existing_topics_only().partitions([partition]);
         let subscribe = subscribe.start(Start::Offset(checkpoint.position)).consumer_config(|config| {
             config.prefetch_bytes = PREFETCH_BYTES;
             config.read_committed = true;

@@ -206,11 +206,14 @@ impl Tails {
         let records = match self.readers.entry(topic.clone()) {
             Entry::Occupied(records) => records.into_mut(),
             Entry::Vacant(free) => {
-                let subscribe = instance.kauri.subscribe(topic).start(Start::Latest).consumer_config(|config| {
-                    config.wait_max = PAUSE_MIN;
-                    config.prefetch_bytes = 1 << 20;
-                    config.read_committed = true;
-                });
+                let subscribe =
+                    instance.kauri.subscribe(topic).existing_topics_only().start(Start::Latest).consumer_config(
+                        |config| {
+                            config.wait_max = PAUSE_MIN;
+                            config.prefetch_bytes = 1 << 20;
+                            config.read_committed = true;
+                        },
+                    );
                 let records = free.insert(subscribe.await?);
                 records.assignment().iter().try_for_each(|(topic, partition)| records.pause(topic, *partition))?;
                 records

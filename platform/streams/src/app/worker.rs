@@ -126,7 +126,8 @@ async fn open_producer(instance: &Instance, id: &str, number: usize, timeout: Du
 async fn subscribe(instance: &Instance, assignor: TaskAssignor) -> Result<Subscription> {
     let Instance { kauri, graph, settings, .. } = instance;
     let mut topics = graph.inputs().map(|(input, _)| input.topic.as_str());
-    let first = kauri.subscribe(topics.next().expect("a topology has an input"));
+    // An input that was just deleted must not come back with the default settings.
+    let first = kauri.subscribe(topics.next().expect("a topology has an input")).existing_topics_only();
     let subscribe = topics.fold(first, |subscribe, topic| subscribe.topic(topic)).group(&graph.app).transactional();
     let subscribe = subscribe.assignor(assignor).group_config(|config| config.heartbeat_interval = HEARTBEAT_INTERVAL);
     let subscribe =

@@ -563,6 +563,16 @@ async fn a_repartition_may_be_inserted_and_a_deleted_topic_before_a_store_is_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_input_is_not_created_again() {
+    let (_cluster, kauri) = cluster(2).await;
+    let running = App::new("app", count).start(&kauri).await.unwrap();
+    kauri.admin().delete_topic("words").await.unwrap();
+    assert!(kauri.subscribe("words").existing_topics_only().await.is_err());
+    assert!(within(running.failed()).await.to_string().contains("words"));
+    assert!(kauri.admin().describe_topic("words").await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_does_not_look_for_keys_where_another_partitioner_puts_them() {
     let (_cluster, kauri) = cluster(4).await;
     kauri.admin().create_topic(NewTopic::new("totals").partitions(4)).await.unwrap();
