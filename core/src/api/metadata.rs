@@ -26,7 +26,7 @@ use super::{
 use crate::{
     broker::Broker,
     coordinator::kind_for_topic,
-    ids::{MachineKind, NodeId, TopicId, Waiter},
+    ids::{LeaderEpoch, MachineKind, NodeId, TopicId, Waiter},
     metadata::{Partition, Topic, TopicName, placement::Placer},
     time::Now,
 };
@@ -292,8 +292,9 @@ pub(super) fn describe_partition(
         error_code,
         partition_index,
         leader_id,
-        // Use 0 if no leader is known, because -1 would make clients forget the leader epoch that they have.
-        leader_epoch: known.as_ref().map_or(0, |known| known.epoch.0),
+        // Without a known leader, -1 would make clients forget the epoch that they have. A mirror starts its own terms
+        // from this value, so 0 would be too low for a partition whose first term is high.
+        leader_epoch: known.as_ref().map_or(LeaderEpoch::from_term(partition.first_term), |known| known.epoch).0,
         replica_nodes: nodes(&|_| true),
         isr_nodes: match &known {
             Some(known) => known.in_sync.iter().map(|node| node.0).collect(),

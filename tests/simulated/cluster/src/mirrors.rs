@@ -429,6 +429,19 @@ fn no_position_of_a_consumer_looks_truncated() {
     }
 }
 
+/// A mirror of this topic starts its terms from that epoch, and would refuse the batches if it were too low.
+#[test]
+fn a_partition_without_a_known_leader_reports_its_first_term() {
+    let mut world = Mirror::new(3, &[]).world;
+    world.run_for(Duration::from_secs(10));
+    (1..=3).for_each(|node| world.kill(NodeId(node)));
+    world.start(NODE);
+    world.run_for(Duration::from_secs(10));
+    let partition = world.metadata(NODE, &[TOPIC]).topics.remove(0).partitions.remove(0);
+    assert_eq!(partition.leader_id, -1);
+    assert!(partition.leader_epoch >= SOURCE_EPOCH + 100_000, "{partition:?}");
+}
+
 /// Batches of 5 kB with a gap after each.
 fn with_gaps(count: u8) -> Vec<Bytes> {
     (0..count).map(|round| placed(&batch_of_bytes(5_000, round), i64::from(round) * 10, -1)).collect()
