@@ -41,6 +41,8 @@ public class Load {
     final long nanos, rate;
     final long[] latencies;
     final LongAdder records = new LongAdder(), bytes = new LongAdder();
+    /** The bytes that the producers took in the second half of the time, when their buffers were full. */
+    final LongAdder lateBytes = new LongAdder();
     /** The number of records in the topic, once all are written. */
     final CompletableFuture<Long> total = new CompletableFuture<>();
     final AtomicReference<Exception> failure = new AtomicReference<>();
@@ -112,7 +114,7 @@ public class Load {
         var percentiles = Arrays.stream(rate > 0 ? new double[] {0.5, 0.95, 0.99, 0.999, 1} : new double[0])
                 .map(share -> latencies[(int) (share * (latencies.length - 1))] / 1e6);
         return "{\"records\": " + records + ", \"bytes\": " + bytes + ", \"seconds\": " + (ended - began) / 1e9
-                + ", \"retries\": " + retries + ", \"compiling_ms\": " + compiled
+                + ", \"late_bytes\": " + lateBytes + ", \"retries\": " + retries + ", \"compiling_ms\": " + compiled
                 + ", \"paused_ms\": " + paused + ", \"latency_ms\": " + Arrays.toString(percentiles.toArray()) + "}";
     }
 
@@ -127,9 +129,12 @@ public class Load {
     }
 
     void write(KafkaProducer<byte[], byte[]> producer, long began) {
-        long sent = 0, sentBytes = 0;
+        long sent = 0, sentBytes = 0, earlyBytes = 0;
         for (; rate > 0 ? sent < latencies.length : sent % 256 != 0 || System.nanoTime() - began < nanos; sent++) {
             byte[] value = values[(int) (sent % values.length)];
+            if (sent % 256 == 0 && System.nanoTime() - began < nanos / 2) {
+                earlyBytes = sentBytes;
+            }
             sentBytes += value.length;
             if (rate == 0) {
                 producer.send(new ProducerRecord<>(topic, value), check);
@@ -149,6 +154,7 @@ public class Load {
         producer.flush();
         records.add(sent);
         bytes.add(sentBytes);
+        lateBytes.add(sentBytes - earlyBytes);
     }
 
     /** Reads all partitions until it has `total` records, and returns that moment. */

@@ -19,6 +19,9 @@ NODES = range(3)
 KAURI, BASELINE, SIX_NODES = "Kauri", "Kauri baseline", "Kauri with six nodes"
 KAFKA, KAFKA_FSYNC, NATS, NATS_FSYNC = "Kafka", "Kafka with fsync", "NATS", "NATS with fsync"
 
+# So that retention keeps up with a sustained load.
+RETENTION_CHECK_MS = 1000
+
 wait_until = functools.partial(until, seconds=180)
 
 
@@ -79,7 +82,9 @@ class Cluster:
 
     def drop_page_cache(self):
         os.sync()
-        for path in self.record_files():
+        # Kauri leaves long runs of batches in the files of its WAL.
+        kept = [path for directory in self.data_directories for path in directory.glob("**/*") if path.suffix in (".wal", ".ref")]
+        for path in [*self.record_files(), *kept]:
             try:
                 with open(path, "rb") as file:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -107,7 +112,7 @@ class KauriWithoutMetrics(harness.clusters.Kauri):
     """Nodes with the default settings, which have no metrics listener."""
 
     def __init__(self, binary, size, flags):
-        super().__init__(size, flags=["--no-metrics", *flags])
+        super().__init__(size, flags=["--no-metrics", *flags], retention_check_interval_ms=RETENTION_CHECK_MS)
         self.binary = str(binary)
 
     def is_ready(self, index):
@@ -142,6 +147,7 @@ class Kafka(Launched):
             # The files of one workload must not be deleted during the next one.
             "log.segment.delete.delay.ms": 100,
             "log.initial.task.delay.ms": 100,
+            "log.retention.check.interval.ms": RETENTION_CHECK_MS,
             # Only shortens the wait before a run.
             "group.initial.rebalance.delay.ms": 0,
         }

@@ -24,10 +24,15 @@ import time
 import disk
 import page
 from clusters import BASELINE, KAFKA, KAFKA_FSYNC, KAURI, NATS, NATS_FSYNC, NODES, SIX_NODES, Failure, Kafka, Kauri, Nats, wait_until
+from harness import volumes
 from workloads import Workloads
 
 # Long enough that each run has a checkpoint.
 RUN_SECONDS = 8
+SUSTAINED_SECONDS = 60
+# Each node's share of the capped volume: half of a small cloud volume, so that two cores can reach it.
+CAP_BYTES_PER_SECOND = 60_000_000
+CAP_OPERATIONS_PER_SECOND = 1500
 WARM_ROUNDS_MIN = 8
 WARM_SECONDS_MAX = 600
 
@@ -150,6 +155,8 @@ class Race:
         self.measure(page.PARTITIONS, everybody, work.java, seconds, partitions=300)
         self.measure(page.MANY_PARTITIONS, everybody, many, partitions=300)
         self.measure(page.MANY_READ_PARTITIONS, everybody, many, partitions=300, groups=3)
+        self.measure(page.SUSTAINED_LARGE, clusters, self.sustained_large, once=True)
+        self.measure(page.SUSTAINED_MANY, clusters, self.sustained_many, once=True)
         self.measure(page.BEHIND, clusters, work.behind, scaled(60), once=True)
         # This comes last, because it leaves Kafka with a cold JVM.
         self.measure(page.KILL, clusters, work.kill, once=True)
@@ -158,9 +165,15 @@ class Race:
         """With the default of 32 MiB for each producer, a run would spend most of its time on what they have buffered."""
         return self.work.java(cluster, self.scaled(RUN_SECONDS), "buffer.memory=8388608", producers=16, **options)
 
+    def sustained_large(self, cluster):
+        return self.work.sustained(cluster, self.scaled(SUSTAINED_SECONDS), "batch.size=262144")
+
+    def sustained_many(self, cluster):
+        return self.work.sustained(cluster, self.scaled(SUSTAINED_SECONDS), "buffer.memory=8388608", producers=16)
+
     def run(self):
         """Each part has its own clusters, so an interrupted race can continue with the next one."""
-        for part in [self.kafka_part, self.hosts_part, self.single_node_part, self.nats_part]:
+        for part in [self.kafka_part, self.capped_part, self.hosts_part, self.single_node_part, self.nats_part]:
             if part.__name__ not in self.results["finished"]:
                 part()
                 self.results["finished"].append(part.__name__)
@@ -171,10 +184,27 @@ class Race:
         clusters = [Kauri(KAURI, options.kauri, nodes)]
         return clusters + ([Kafka(KAFKA, options.tools / "apache-kafka", nodes)] if "kafka" in options.against else [])
 
+    def baseline(self):
+        return [Kauri(BASELINE, pathlib.Path(self.options.baseline[0]))] if self.options.baseline else []
+
     def kafka_part(self):
-        baseline = [Kauri(BASELINE, pathlib.Path(self.options.baseline[0]))] if self.options.baseline else []
-        with self.running(self.clusters(NODES) + baseline) as clusters:
+        with self.running(self.clusters(NODES) + self.baseline()) as clusters:
             self.kafka_protocol(clusters)
+
+    def capped_part(self):
+        """The nodes of a cluster write equally much, so they share one volume with the sum of their caps."""
+        if not any(map(self.options.only.search, [page.CAPPED_LARGE, page.CAPPED_MANY])):
+            return
+        if not volumes.can_cap():
+            print("no capped rows: they need root, loop devices, and the root group of blkio in cgroups version 1", flush=True)
+            return
+        for cluster in self.clusters(NODES) + self.baseline():
+            with volumes.volume(24 << 30) as directory, volumes.clusters_in(directory), self.running([cluster]):
+                # The disk decides these rows, so one round of warming is enough.
+                self.many_producers(cluster)
+                with volumes.capped(directory, len(NODES) * CAP_BYTES_PER_SECOND, len(NODES) * CAP_OPERATIONS_PER_SECOND):
+                    self.measure(page.CAPPED_LARGE, [cluster], self.sustained_large, once=True)
+                    self.measure(page.CAPPED_MANY, [cluster], self.sustained_many, once=True)
 
     def hosts_part(self):
         if not self.options.only.search(page.HOSTS):

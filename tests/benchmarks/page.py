@@ -23,6 +23,10 @@ THROUGHPUT = "Our own client, 1 KiB"
 SINGLE = "One node, Java producer, 100 B"
 STEADY = "Java producer and consumer, 20,000 records/s"
 ONE_BY_ONE = "One record at a time"
+SUSTAINED_LARGE = "A minute with retention, batches of 256 KiB"
+SUSTAINED_MANY = "A minute with retention, 16 Java producers"
+CAPPED_LARGE = "Capped disks, batches of 256 KiB"
+CAPPED_MANY = "Capped disks, 16 Java producers"
 BEHIND = "A consumer a minute behind"
 KILL = "kill -9 of a node"
 CLIENT_PAUSES = "garbage collection in the client"
@@ -32,7 +36,7 @@ IDLE = "idle"
 # These explain a result, and no system wins or loses in them.
 EXPLANATIONS = [CLIENT_PAUSES, CLIENT_CPU, CLIENT_COMPILER, IDLE]
 SUMMARY = [MANY, MANY_PARTITIONS, MANY_READ, MANY_READ_PARTITIONS, JAVA, PARTITIONS, JAVA_READS, LARGE, LZ4, BROKER_LZ4, GZIP, ZSTD]
-SUMMARY += [LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT]
+SUMMARY += [LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT, SUSTAINED_LARGE, SUSTAINED_MANY, CAPPED_LARGE, CAPPED_MANY]
 # More of these is better, and less of all others.
 RATES = ["MB/s", "records/s"]
 COLOURS = {KAURI: "#1b7f5c", KAFKA: "#444444", KAFKA_FSYNC: "#999999"}
@@ -42,6 +46,10 @@ NOTES = {
     BROKER_LZ4: "The producer does not compress, and the topic has `compression.type=lz4`.",
     HOSTS: "Six nodes share the two cores as three do. This shows how the work divides among shards, and not what throughput six cores give.",
     ONE_BY_ONE: "Records of 1 KiB, each sent after the last was acknowledged. Kauri and Kafka get them from librdkafka, NATS from its own client.",
+    SUSTAINED_LARGE: "The topic keeps about 1 GiB, in segments of 128 MiB. The clock stops after `sync`. Kafka may delete a segment "
+    "before the kernel has written it.",
+    CAPPED_LARGE: "As the minute with retention, on ext4 with a journal. Each node may write 60 MB/s in 1,500 operations; the three share one "
+    "loop device with the sum of that. Kafka has only one round of warming, so its CPU is not comparable.",
     BEHIND: "Our own client writes 20,000 records of 1 KiB per second, and after a minute reads the first half of them.",
 }
 METHOD = """\
@@ -140,8 +148,9 @@ def against_kafka(results):
     lines += [row(*heads), row(*["---"] * len(heads))]
     for title in filter(results["workloads"].get, SUMMARY):
         speed, cpu, memory = (medians(results, title, figure) for figure in ["produce", "server CPU", "memory of one node"])
-        ratios = [it[KAURI] / it[KAFKA] for it in [speed, cpu, memory]] + [it[KAURI] / it[KAFKA_FSYNC] for it in [speed, cpu]]
-        lines.append(row(title, number(speed[KAURI]), *(f"{ratio:.2f}" for ratio in ratios)))
+        ratios = [f"{it[KAURI] / it[KAFKA]:.2f}" for it in [speed, cpu, memory]]
+        ratios += [f"{it[KAURI] / it[KAFKA_FSYNC]:.2f}" if KAFKA_FSYNC in it else "" for it in [speed, cpu]]
+        lines.append(row(title, number(speed[KAURI]), *ratios))
     return [*lines, ""]
 
 
@@ -158,11 +167,11 @@ def write(results, directory):
         "",
         f"`tests/benchmarks/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
         "To repeat it: `tests/benchmarks/race`.",
-        *(["It was interrupted between two of its parts (three nodes, six nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
+        *(["It was interrupted between two of its parts (three nodes, capped disks, six nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",
         f"The machine: {results['machine']}. An append of 4 KiB with fsync takes {results['fsync_ms']:.2f} ms.",
-        f"Three threads that append 3 MiB and sync write {results['disk_megabytes']:.0f} MB/s. Three nodes of Kauri write each byte six times to this disk.",
+        f"Three threads that append 3 MiB and sync write {results['disk_megabytes']:.0f} MB/s. Three nodes of Kauri write each byte to this disk three times under a heavy load of long runs, and otherwise six times.",
         *(["**That is a cheap fsync.** A slower one adds to Kauri's latency, and not to Kafka's."] if results["fsync_ms"] < 1 else []),
         "",
         "![Throughput, CPU and tail latency](benchmarks/summary.svg)",

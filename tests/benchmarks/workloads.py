@@ -167,6 +167,22 @@ class Workloads:
         with self.topic(cluster, partitions) as topic:
             return self.explained(cluster, topic, produce) | figures
 
+    def sustained(self, cluster, seconds, settings, producers=1):
+        """The topic keeps about 1 GiB, and the clock stops when everything is on the disk."""
+        figures = {}
+
+        def produce():
+            result = self.load(cluster, topic, "json", seconds, 0, producers, 0, settings)
+            began = time.monotonic()
+            os.sync()
+            figures["final sync", "s"] = time.monotonic() - began
+            figures["produce in the second half, without the sync", "MB/s"] = result["late_bytes"] / (seconds / 2) / 1e6
+            figures["retries", "records"] = result["retries"]
+            return result["bytes"], result["bytes"] / (result["seconds"] + figures["final sync", "s"]) / 1e6
+
+        with self.topic(cluster.with_topic_settings([f"retention.bytes={(1 << 30) // 6}", f"segment.bytes={128 << 20}"])) as topic:
+            return self.explained(cluster, topic, produce) | figures
+
     def small_records(self, cluster, seconds):
         figures = self.java(cluster, seconds, "batch.size=131072", values="small")
         return {("produce", "records/s"): figures["produce", "MB/s"] * 1e6 / SMALL_BYTES} | {key: figures[key] for key in figures if "CPU" in key[0]}
