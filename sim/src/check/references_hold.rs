@@ -5,7 +5,7 @@
 
 use kauri_core::{
     ids::FileSequence,
-    io::{DiskAction, DiskOperation, FileName, SegmentFile},
+    io::{DiskAction, DiskOperation, FileName, PreviousFiles, SegmentFile},
     limits::{segment_chunk_bytes, segment_stripe_bytes},
     log::segment::PartitionLog,
 };
@@ -23,17 +23,23 @@ use crate::{
 impl<C: Core> World<C> {
     /// Checks all chunks of a node.
     pub(crate) fn check_references(&self, node: usize) -> Result<(), Failure> {
-        self.check_logs(node, |disk, log| check_log(disk, log, None))
+        self.check_logs(node, |disk, log| check_log(disk, log, Wal::Stays))
     }
 
     /// Checks the operations that a node is about to start.
     pub(crate) fn check_references_before(&self, node: usize, operations: &[DiskOperation]) -> Result<(), Failure> {
         operations.iter().try_for_each(|operation| match operation.action {
             DiskAction::Rename { from: FileName::Wal(file), .. } | DiskAction::Remove { file: FileName::Wal(file) } => {
-                self.check_logs(node, |disk, log| check_log(disk, log, Some(file)))
+                self.check_logs(node, |disk, log| check_log(disk, log, Wal::Loses(file)))
             }
             DiskAction::Write { file: file @ FileName::Segment { .. }, offset, .. } => {
                 self.check_logs(node, |disk, log| check_write(disk, log, file, offset as usize))
+            }
+            DiskAction::Previous(PreviousFiles::KeepDiverged { group, .. }) => {
+                self.check_logs(
+                    node,
+                    |disk, log| if log.group() == group { check_log(disk, log, Wal::LeftBehind) } else { Ok(()) },
+                )
             }
             _ => Ok(()),
         })
@@ -52,8 +58,16 @@ impl<C: Core> World<C> {
     }
 }
 
-/// With a file that is `leaving`, checks only the chunks that lie in it.
-fn check_log(disk: &Disk, log: &PartitionLog, leaving: Option<FileSequence>) -> Result<(), String> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wal {
+    Stays,
+    /// Only the chunks that lie in this file are checked.
+    Loses(FileSequence),
+    /// The log's files are set aside without it.
+    LeftBehind,
+}
+
+fn check_log(disk: &Disk, log: &PartitionLog, wal: Wal) -> Result<(), String> {
     for (file, proven_bytes) in log.files() {
         let FileName::Segment { base, .. } = file else { continue };
         let lists = log.references_of(base).map_or(0, |references| references.lists as usize);
@@ -63,9 +77,10 @@ fn check_log(disk: &Disk, log: &PartitionLog, leaving: Option<FileSequence>) -> 
             let chunks =
                 disk.list_of(file, stripe).ok_or_else(|| format!("list {stripe} of {} is lost", file.path()))?;
             for chunk in chunks {
-                let is_in_wal = match leaving {
-                    Some(leaving) => !chunk.lies_in(leaving, &(0..u64::MAX)),
-                    None => chunk.gather(disk).is_some(),
+                let is_in_wal = match wal {
+                    Wal::Stays => chunk.gather(disk).is_some(),
+                    Wal::Loses(file) => !chunk.lies_in(file, &(0..u64::MAX)),
+                    Wal::LeftBehind => false,
                 };
                 if !is_in_wal && !chunk.verifies(&stored(chunk.position)) {
                     return lost(chunk.position);
@@ -73,7 +88,7 @@ fn check_log(disk: &Disk, log: &PartitionLog, leaving: Option<FileSequence>) -> 
             }
         }
         // A whole stripe without a list must not be a hole.
-        for stripe in (lists..proven_bytes as usize / segment_stripe_bytes()).filter(|_| leaving.is_none()) {
+        for stripe in (lists..proven_bytes as usize / segment_stripe_bytes()).filter(|_| wal == Wal::Stays) {
             let start = stripe * segment_stripe_bytes();
             if disk.seek_data(file, start as u64).is_none_or(|data| data as usize >= start + segment_stripe_bytes()) {
                 return lost(start);

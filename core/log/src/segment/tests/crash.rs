@@ -152,7 +152,7 @@ fn checksummed_bytes_are_not_rewritten() {
     assert_eq!(written as u64, world.log.bytes() - proven);
 }
 
-fn written_bytes(action: &DiskAction) -> usize {
+pub(super) fn written_bytes(action: &DiskAction) -> usize {
     match action {
         DiskAction::Write { slices, .. } => slices.iter().map(Bytes::len).sum(),
         DiskAction::Create { .. }

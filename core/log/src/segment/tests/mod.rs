@@ -11,6 +11,7 @@ mod image;
 mod memory;
 mod merging;
 mod reading;
+mod references;
 mod repair;
 mod restoring;
 mod trimming;
@@ -200,12 +201,23 @@ impl World {
                 ReadResult::OutOfRange => panic!("the offset is out of range"),
                 ReadResult::Damaged => panic!("the range is marked as damaged"),
                 ReadResult::NeedsDisk(plan) => {
-                    let outcome = self.disk.read(plan.action());
+                    let outcome = self.read_disk(plan.action());
                     result = self.log.complete_read(plan, outcome)?;
                 }
             }
         }
         panic!("the read does not end");
+    }
+
+    fn read_disk(&mut self, action: DiskAction) -> Result<DiskOutput, DiskError> {
+        if let DiskAction::Read { file: FileName::Segment { group, base, kind: SegmentFile::Log }, offset, length } =
+            action
+            && let Some(references) = self.log.references_of(base).filter(|it| offset < it.listed_bytes())
+        {
+            let read = SegmentRead::new(SegmentId { group, base }, references.listed_bytes(), offset, length);
+            return read.run(|action| self.disk.read(action));
+        }
+        self.disk.read(action)
     }
 
     fn read_from(&mut self, from: Offset) -> Read {
