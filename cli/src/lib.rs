@@ -37,6 +37,7 @@ mod quota;
 mod reassign;
 mod recover;
 mod registry;
+mod restarts;
 mod running;
 mod schema;
 mod server;

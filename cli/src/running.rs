@@ -6,13 +6,9 @@
 use std::{collections::BTreeSet, io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
-use kauri::driver::{Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
+use kauri::driver::{Node, NodeEnd, NodeState, allow_many_files, random_seed};
 use kauri_console::Switch;
-use kauri_core::{
-    config::{Endpoint, NodeConfig},
-    ids::NodeId,
-    io::Exit,
-};
+use kauri_core::{config::Endpoint, ids::NodeId, io::Exit};
 use slog::{Logger, error, info};
 use tokio::{
     runtime,
@@ -22,7 +18,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::failure::{CommandError, ExitStatus, Failure};
+use super::{
+    failure::{CommandError, ExitStatus, Failure},
+    restarts::Restarts,
+};
 
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +37,8 @@ pub(crate) struct Running {
     logger: Logger,
     /// Receives the nodes that the cluster removes. If `None`, a removal ends the process.
     removed: Option<mpsc::Sender<NodeId>>,
+    /// If set, the process runs for as long as any node does.
+    restarts: Option<Restarts>,
 }
 
 /// What `kauri dev` adds to its nodes.
@@ -61,6 +62,7 @@ enum Event {
     Signal,
     CommandEnded,
     Ended(NodeId, NodeEnd),
+    Restarted(NodeId, Box<Node>),
 }
 
 /// Why a shutdown was aborted.
@@ -81,7 +83,7 @@ impl CommandError for StopError {
 impl Running {
     pub(crate) fn new(logger: Logger) -> Self {
         allow_many_files(&logger);
-        Self { nodes: Vec::new(), killed: BTreeSet::new(), logger, removed: None }
+        Self { nodes: Vec::new(), killed: BTreeSet::new(), logger, removed: None, restarts: None }
     }
 
     /// Keeps the process running when the cluster removes a node. The receiver yields the removed nodes.
@@ -91,11 +93,8 @@ impl Running {
         receiver
     }
 
-    pub(crate) fn start(&mut self, config: NodeConfig, setup: NodeSetup) -> Result<(), Failure> {
-        let node = config.node;
-        let started = Node::start_shard(setup, config).map_err(Failure::System)?;
-        self.add(node, started);
-        Ok(())
+    pub(super) fn set_restarts(&mut self, restarts: Restarts) {
+        self.restarts = Some(restarts);
     }
 
     pub(super) fn add(&mut self, node: NodeId, started: Node) {
@@ -134,12 +133,16 @@ impl Running {
                 }
                 Ok(Some(Event::Ended(node, end))) => {
                     error!(self.logger, "a node ended"; "node" => node.0, "reason" => %end);
-                    break Err(self.failure(node, end));
+                    if let Err(failure) = self.on_end(node, end) {
+                        break Err(failure);
+                    }
                 }
+                Ok(Some(Event::Restarted(node, started))) => self.add(node, *started),
                 Err(failure) => break Err(failure),
             }
             event = Ok(Some(runtime.block_on(self.next_event_or_switch(&mut signals, switches.as_mut()))));
         };
+        self.restarts = None;
         if let Some(Switches { nodes, command, .. }) = switches {
             drop(command);
             nodes.prepare_stop(&mut self);
@@ -153,6 +156,22 @@ impl Running {
             Ok(()) | Err(_) => self.join(),
         }
         result
+    }
+
+    /// Fails unless the other nodes go on without this one.
+    fn on_end(&mut self, node: NodeId, end: NodeEnd) -> Result<(), Failure> {
+        let Some(restarts) = self.restarts.as_mut().filter(|_| self.nodes.len() > 1) else {
+            return Err(self.failure(node, end));
+        };
+        let position = self.nodes.iter().position(|(id, _)| *id == node).expect("only a running node ends");
+        let (_, ended) = self.nodes.remove(position);
+        restarts.on_end(node, ended, &end)
+    }
+
+    async fn next_restart(&self) -> Event {
+        let Some(restarts) = &self.restarts else { return std::future::pending().await };
+        let (node, started) = restarts.next().await;
+        Event::Restarted(node, Box::new(started))
     }
 
     /// Returns the event that came before all nodes served, if there was one.
@@ -184,6 +203,7 @@ impl Running {
             tokio::select! {
                 biased;
                 event = next_event(signals, &mut ends, false) => return Ok(Some(event)),
+                event = self.next_restart() => return Ok(Some(event)),
                 () = &mut all_serve => return when_serving(&self.alive(|state| state.serving)).map(|()| None),
                 () = tokio::time::sleep(SLOW), if when_slow.is_some() => {
                     if let Some(when_slow) = when_slow.take() {
@@ -198,7 +218,10 @@ impl Running {
         let mut ends = self.ends();
         let has_killed = !self.killed.is_empty();
         let Some(Switches { requests, command, .. }) = switches else {
-            return next_event(signals, &mut ends, has_killed).await;
+            return tokio::select! {
+                event = next_event(signals, &mut ends, has_killed) => event,
+                event = self.next_restart() => event,
+            };
         };
         loop {
             let event = tokio::select! {
@@ -249,7 +272,7 @@ impl Running {
     }
 
     fn failure(&self, node: NodeId, end: NodeEnd) -> Failure {
-        Failure::NodeEnded { node: (self.nodes.len() > 1).then_some(node.0), end }
+        Failure::NodeEnded { node: (self.nodes.len() > 1 || self.restarts.is_some()).then_some(node.0), end }
     }
 
     /// Waits a bounded time for the threads of the nodes.

@@ -1,13 +1,14 @@
-//! `kauri server`: one node of a cluster.
+//! `kauri server`: one node of a cluster, or one for each data directory.
 
 use std::{
-    net::{IpAddr, ToSocketAddrs},
+    net::{IpAddr, TcpListener, ToSocketAddrs},
     path::PathBuf,
+    sync::Arc,
 };
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use kauri::{
-    driver::{DataDirectory, NodeSetup, share_of_machine},
+    driver::{DataDirectory, DataDirectoryError, Neighbours, Node, NodeSetup, share_of_machine},
     logging::Log,
     settings::{Key, Layer, ServerSettings, SettingsError, suggested_key},
     store::Store,
@@ -16,11 +17,12 @@ use kauri_core::{
     config::{ConfigKind, Endpoint, Listener, NodeConfig, SecurityProtocol},
     security::Mode,
 };
-use slog::{info, o, warn};
+use slog::{Logger, error, info, o, warn};
 
 use super::{
     console::Console,
     failure::{CommandError, ExitStatus, Failure},
+    restarts::{Restarts, name_of},
     running::{self, Running},
     say,
 };
@@ -106,77 +108,40 @@ impl FromArgMatches for Flags {
 impl Server {
     pub(super) fn run(self) -> Result<(), Failure> {
         let check_only = self.check_config;
-        let mut settings = self.settings()?;
-        let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
-        let store = Store::of_node(&mut settings.config).map_err(Failure::RemoteStorage)?;
-        refuse_open_listeners(&settings)?;
-        refuse_unencrypted_listeners(&settings)?;
+        let mut nodes = self.settings()?;
+        let settings = &mut nodes[0];
+        // Each start of a node loads these again. The other nodes differ only in ids, ports and directories.
+        settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
+        Store::of_node(&mut settings.config.clone()).map_err(Failure::RemoteStorage)?;
+        refuse_open_listeners(settings)?;
+        refuse_unencrypted_listeners(settings)?;
         refuse_joining_from_loopback(&settings.config)?;
         delay_formation_if_alone(&mut settings.config);
-        let console =
-            Console::new(settings.console.clone(), std::slice::from_ref(&settings.config), settings.security.as_ref())?;
+        let first = settings.clone();
+        nodes.iter_mut().for_each(|node| node.config.security.clone_from(&first.config.security));
+        let configs = Vec::from_iter(nodes.iter().map(|node| node.config.clone()));
+        let console = Console::new(first.console.clone(), &configs, first.security.as_ref())?;
         if check_only {
-            DataDirectory::check(&settings.data_directory)?;
-            return say(&summary(&settings));
+            for node in &nodes {
+                DataDirectory::check(&node.data_directory)?;
+            }
+            return say(&summary(&nodes));
         }
-        let ServerSettings {
-            config,
-            data_directory,
-            listeners_key,
-            peer_listen,
-            metrics_listen,
-            console: _,
-            log_format,
-            log_level,
-            security: files,
-            insecure,
-        } = settings;
-        let data_directory = DataDirectory::open(&data_directory)?;
-        let client_listeners = config.protocols().map(|(listener, protocol)| {
-            let flag = if listeners_key == Key::Listen { "--listen" } else { "--listeners" };
-            Ok((running::listen(flag, &listener.listen)?, protocol))
-        });
-        let client_listeners = client_listeners.collect::<Result<_, Failure>>()?;
-        let peer_listener = running::listen("--peer-listen", &peer_listen)?;
-        let metrics_listener = metrics_listen.map(|listen| running::listen("--metrics-listen", &listen)).transpose()?;
 
-        let mut log = Log::to_standard_error(log_format, log_level).map_err(Failure::System)?;
-        if let Some(path) = files.and_then(|files| files.audit_log) {
+        let opened = open_all(&nodes)?;
+        let mut log = Log::to_standard_error(first.log_format, first.log_level).map_err(Failure::System)?;
+        if let Some(path) = first.security.as_ref().and_then(|files| files.audit_log.clone()) {
             log = log.with_audit(&path).map_err(|error| Failure::Write { path, error })?;
         }
-        let logger = log.logger.new(o!("broker" => config.node.0));
-        info!(logger, "starting"; "version" => super::version(), "clients" => client_addresses(&config), "peers" => %peer_listen,
-            "data_dir" => %data_directory.path().display());
-        let machine = config.resources.machine;
-        info!(logger, "limits derive from the machine"; "memory_mib" => machine.memory_bytes >> 20, "cores" => machine.cores,
-            "open_files" => machine.open_files, "max_connections" => config.resources.connections);
-        match config.security.as_ref().map(|security| security.mode) {
-            None if insecure => warn!(logger, "security is off: anyone who reaches a port may do everything"),
-            Some(Mode::Migrate) => {
-                warn!(logger, "security is in migration mode: anyone who reaches a port may still do everything");
-            }
-            None | Some(Mode::On) => {}
-        }
-        for (listener, _) in config.protocols().filter(|(_, it)| config.security.is_some() && !it.has_tls()) {
-            warn!(logger, "a listener is not encrypted: its traffic can be read and changed"; "listener" => &listener.name);
+        let logger = log.logger.new(o!("broker" => first.config.node.0));
+        for node in &nodes {
+            log_start(node, &log.logger.new(o!("broker" => node.config.node.0)));
         }
         if let Some(url) = console.start("--console-listen", None, &logger)? {
             info!(logger, "the console listens"; "url" => url);
         }
         let mut running = Running::new(logger.clone());
-        let name = format!("node-{}", config.node);
-        let setup = NodeSetup {
-            name,
-            data_directory,
-            client_listeners,
-            peer_listener,
-            metrics_listener,
-            security,
-            store,
-            resources: config.resources,
-            logger: logger.clone(),
-        };
-        running.start(config, setup)?;
+        start_all(&mut running, nodes, opened, &log.logger)?;
         let result = running.run(
             None,
             |_| {
@@ -195,7 +160,7 @@ impl Server {
         result
     }
 
-    fn settings(self) -> Result<ServerSettings, Failure> {
+    fn settings(self) -> Result<Vec<ServerSettings>, Failure> {
         let file = match &self.config {
             Some(path) => Layer::from_file(path)?,
             None => Layer::default(),
@@ -211,7 +176,127 @@ impl Server {
             }
         });
         let environment = Layer::from_environment(variables);
-        Ok(ServerSettings::new([file, environment, self.flags.0], share_of_machine(1), running::seed()?)?)
+        let layers = [file, environment, self.flags.0];
+        Ok(ServerSettings::of_directories(layers, share_of_machine, &kauri::os::hostname(), running::seed()?)?)
+    }
+}
+
+/// The directory and the ports of a node that is about to start.
+struct Opened {
+    data_directory: DataDirectory,
+    client_listeners: Vec<(TcpListener, SecurityProtocol)>,
+    peer_listener: TcpListener,
+    metrics_listener: Option<TcpListener>,
+}
+
+impl Opened {
+    fn listen(settings: &ServerSettings, data_directory: DataDirectory) -> Result<Self, Failure> {
+        let flag = if settings.listeners_key == Key::Listen { "--listen" } else { "--listeners" };
+        let clients =
+            settings.config.protocols().map(|(it, protocol)| Ok((running::listen(flag, &it.listen)?, protocol)));
+        Ok(Self {
+            data_directory,
+            client_listeners: clients.collect::<Result<_, Failure>>()?,
+            peer_listener: running::listen("--peer-listen", &settings.peer_listen)?,
+            metrics_listener: settings
+                .metrics_listen
+                .as_ref()
+                .map(|it| running::listen("--metrics-listen", it))
+                .transpose()?,
+        })
+    }
+
+    fn start(self, settings: &ServerSettings, neighbours: &Neighbours, logger: &Logger) -> Result<Node, Failure> {
+        let Self { data_directory, client_listeners, peer_listener, metrics_listener } = self;
+        let mut config = NodeConfig { seed: running::seed()?, ..settings.config.clone() };
+        let setup = NodeSetup {
+            name: name_of(config.node),
+            data_directory,
+            client_listeners,
+            peer_listener,
+            metrics_listener,
+            neighbours: neighbours.clone(),
+            security: settings.security.as_ref().map(|security| security.load(&mut config)).transpose()?,
+            store: Store::of_node(&mut config).map_err(Failure::RemoteStorage)?,
+            resources: config.resources,
+            logger: logger.new(o!("broker" => config.node.0)),
+        };
+        Node::start_shard(setup, config).map_err(Failure::System)
+    }
+}
+
+/// A broken disk fails only its own node, unless all are broken. Any other error is a mistake, and fails the server.
+fn open_all(nodes: &[ServerSettings]) -> Result<Vec<Result<Opened, DataDirectoryError>>, Failure> {
+    let mut opened = Vec::new();
+    for node in nodes {
+        let is_last_hope = opened.len() + 1 == nodes.len() && opened.iter().all(Result::is_err);
+        match DataDirectory::open(&node.data_directory) {
+            Err(error @ DataDirectoryError::Unusable { .. }) if !is_last_hope => opened.push(Err(error)),
+            directory => opened.push(Ok(Opened::listen(node, directory?)?)),
+        }
+    }
+    Ok(opened)
+}
+
+fn start_all(
+    running: &mut Running,
+    nodes: Vec<ServerSettings>,
+    opened: Vec<Result<Opened, DataDirectoryError>>,
+    logger: &Logger,
+) -> Result<(), Failure> {
+    let neighbours = Neighbours::default();
+    if nodes.len() > 1 {
+        nodes.iter().for_each(|node| neighbours.expect(name_of(node.config.node)));
+    }
+    let mut down = Vec::new();
+    for (settings, opened) in nodes.iter().zip(opened) {
+        let id = settings.config.node;
+        match opened.map_err(Failure::from).and_then(|opened| opened.start(settings, &neighbours, logger)) {
+            Ok(node) => running.add(id, node),
+            Err(failure) if down.len() + 1 == nodes.len() => return Err(failure),
+            Err(failure) => {
+                error!(logger, "a node cannot start"; "node" => id.0, "reason" => %failure);
+                down.push(id);
+            }
+        }
+    }
+    if nodes.len() == 1 {
+        return Ok(());
+    }
+    let start = {
+        let neighbours = neighbours.clone();
+        let logger = logger.clone();
+        move |id| {
+            let settings = nodes.iter().find(|node| node.config.node == id).expect("the node is one of this server");
+            Opened::listen(settings, DataDirectory::open(&settings.data_directory)?)?.start(
+                settings,
+                &neighbours,
+                &logger,
+            )
+        }
+    };
+    let mut restarts = Restarts::new(Arc::new(start), neighbours, logger.clone());
+    down.into_iter().try_for_each(|id| restarts.start_later(id, None))?;
+    running.set_restarts(restarts);
+    Ok(())
+}
+
+fn log_start(settings: &ServerSettings, logger: &Logger) {
+    let config = &settings.config;
+    info!(logger, "starting"; "version" => super::version(), "clients" => client_addresses(config),
+        "peers" => %settings.peer_listen, "data_dir" => %settings.data_directory.display());
+    let machine = config.resources.machine;
+    info!(logger, "limits derive from the machine"; "memory_mib" => machine.memory_bytes >> 20, "cores" => machine.cores,
+        "open_files" => machine.open_files, "max_connections" => config.resources.connections);
+    match config.security.as_ref().map(|security| security.mode) {
+        None if settings.insecure => warn!(logger, "security is off: anyone who reaches a port may do everything"),
+        Some(Mode::Migrate) => {
+            warn!(logger, "security is in migration mode: anyone who reaches a port may still do everything");
+        }
+        None | Some(Mode::On) => {}
+    }
+    for (listener, _) in config.protocols().filter(|(_, it)| config.security.is_some() && !it.has_tls()) {
+        warn!(logger, "a listener is not encrypted: its traffic can be read and changed"; "listener" => &listener.name);
     }
 }
 
@@ -281,17 +366,23 @@ fn client_addresses(config: &NodeConfig) -> String {
     config.protocols().map(describe).collect::<Vec<_>>().join(" and ")
 }
 
-fn summary(settings: &ServerSettings) -> String {
+fn summary(nodes: &[ServerSettings]) -> String {
+    let settings = &nodes[0];
     let voters = settings.config.peers.iter().filter(|peer| peer.voter).count();
     let cluster = match &settings.config.join[..] {
         [] => format!("of {} ({voters} voting)", settings.config.peers.len()),
         join => format!("of the cluster at {}", join.join(",")),
     };
-    format!(
-        "The configuration is fine: node {} {cluster}, data in {}, clients at {}, peers at {}.\n",
-        settings.config.node,
-        settings.data_directory.display(),
-        client_addresses(&settings.config),
-        settings.peer_listen,
-    )
+    let places = |node: &ServerSettings| {
+        let clients = client_addresses(&node.config);
+        format!("data in {}, clients at {clients}, peers at {}", node.data_directory.display(), node.peer_listen)
+    };
+    let mut text =
+        format!("The configuration is fine: node {} {cluster}, {}.\n", settings.config.node, places(settings));
+    for node in &nodes[1..] {
+        let host = node.config.host.as_deref().expect("the nodes of one server name their host");
+        let metrics = node.metrics_listen.as_ref().map(|it| format!(", metrics at {it}")).unwrap_or_default();
+        text += &format!("Also on host {host}: node {}, {}{metrics}.\n", node.config.node, places(node));
+    }
+    text
 }

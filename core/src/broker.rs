@@ -203,6 +203,10 @@ impl Broker {
                 self.follower_fetch.stop_serving_as_follower(&self.config, &mut self.waits, &self.network);
                 self.leadership.begin_shutdown(host!(self, leadership), now);
             }
+            Input::ShardLoad(load) => {
+                self.process.set_shard_load(load);
+                return Urgency::CanWait;
+            }
             Input::DiskSpace(space) => {
                 self.storage.set_disk_space(space);
                 return Urgency::CanWait;

@@ -123,6 +123,7 @@ impl Shard {
             | Input::Verified { .. }
             | Input::Store { .. }
             | Input::DiskSpace(_)
+            | Input::ShardLoad(_)
             | Input::Shutdown => match &mut self.phase {
                 Phase::Running(broker) => return broker.handle(now, input),
                 Phase::Starting(_) => {

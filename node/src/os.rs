@@ -450,6 +450,18 @@ impl Drop for ProcessTree {
 
 // The machine.
 
+/// For how long the machine's cores together have had nothing to run. `None` on macOS.
+pub(crate) fn idle_time() -> Option<Duration> {
+    let text = fs::read_to_string("/proc/stat").ok()?;
+    let ticks = number(&text, 4)? + number(&text, 5)?;
+    Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
+}
+
+/// What `hostname` prints.
+pub fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 /// The physical memory of the machine.
 pub(crate) fn memory_bytes() -> Option<usize> {
     let bytes = if IS_LINUX {

@@ -89,6 +89,7 @@ impl DevNodes {
             client_listeners: clients.into_iter().zip(config.protocols().map(|(_, protocol)| protocol)).collect(),
             peer_listener,
             metrics_listener: None,
+            neighbours: Default::default(),
             security,
             store: Store::of_node(&mut config).map_err(Failure::RemoteStorage)?,
             resources: config.resources,

@@ -5,9 +5,10 @@
 use std::{net::IpAddr, time::Duration};
 
 use kauri_console::inspect;
+use kauri_protocol::messages::describe_replicas::DescribeReplicasResponse;
 
 use crate::{
-    moves::{count, list},
+    moves::{count, list, size},
     one_line,
     time::{exact, span},
 };
@@ -76,6 +77,10 @@ pub(super) enum Cause {
     TooFewHosts { nodes: usize, hosts: usize },
     /// Nodes have one IP address, and do not say that they share a host.
     HostNotSet { nodes: Vec<i32>, address: IpAddr },
+    /// A node's one thread for partitions limits it, although its machine has idle cores.
+    ShardBusy { node: i32, percent: i32, idle_cores: i32 },
+    /// Deleted records take much of a disk, in WAL files that other records need.
+    DeadBytes { node: i32, bytes: u64 },
     /// A node is in maintenance.
     InMaintenance { node: i32 },
     /// Every node has run a newer build for a long time, but the upgrade is not finalized.
@@ -83,6 +88,19 @@ pub(super) enum Cause {
 }
 
 impl Cause {
+    /// What a node reports about its thread and its disk.
+    pub(super) fn of_load(node: i32, report: &DescribeReplicasResponse) -> Vec<Self> {
+        let mut causes = Vec::new();
+        // A second shard needs one core for itself, and one for its sockets and its disk.
+        if report.busy_percent >= 80 && report.idle_cores >= 2 {
+            causes.push(Self::ShardBusy { node, percent: report.busy_percent, idle_cores: report.idle_cores });
+        }
+        if report.total_bytes > 0 && report.dead_bytes > report.total_bytes / 10 {
+            causes.push(Self::DeadBytes { node, bytes: report.dead_bytes.unsigned_abs() });
+        }
+        causes
+    }
+
     pub(super) const fn stops(&self) -> bool {
         matches!(
             self,
@@ -128,6 +146,8 @@ impl Cause {
             Self::SharedHost { .. } => "voters-share-a-host",
             Self::TooFewHosts { .. } => "too-few-hosts",
             Self::HostNotSet { .. } => "host-not-set",
+            Self::ShardBusy { .. } => "shard-busy",
+            Self::DeadBytes { .. } => "dead-bytes",
             Self::OneRack { .. } => "depends-on-one-rack",
             Self::OpenTransaction { .. } => "open-transaction",
             Self::MarkersMissing { .. } => "markers-missing",
@@ -173,6 +193,13 @@ impl Cause {
                     count(*hosts, "host")
                 )
             }
+            Self::ShardBusy { node, percent, idle_cores } => format!(
+                "the thread for the partitions of node {node} is {percent} % busy, beside {idle_cores} idle cores"
+            ),
+            Self::DeadBytes { node, bytes } => format!(
+                "node {node} has about {} of deleted records in WAL files that other records need",
+                size(*bytes)
+            ),
             Self::HostNotSet { nodes, address } => {
                 format!(
                     "the nodes {} are at {address} and name no common host, so one machine may hold a majority of a partition",
@@ -278,6 +305,10 @@ impl Cause {
                 "`kauri balance` shows whether they are moving; if not, add a host or correct `host`: see docs/operations/sizing.md"
             }
             Self::TooFewHosts { .. } => "add hosts, or correct `host` if the nodes are on different machines",
+            Self::ShardBusy { .. } => {
+                "add a directory to the `data_dir` of its server, which may be on the same disk: see docs/operations/sizing.md"
+            }
+            Self::DeadBytes { .. } => "nothing: the node frees that room when less than a fifth of its disk is left",
             Self::HostNotSet { .. } => {
                 "if they share a machine, give them the same `host`: see docs/operations/sizing.md"
             }

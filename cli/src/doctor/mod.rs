@@ -239,6 +239,7 @@ impl Examiner {
         for (id, address, response) in requests.collect::<Vec<_>>() {
             let node = match response.await.expect("a request task does not panic") {
                 Ok(response) => {
+                    seen.of_load.extend(Cause::of_load(id, &response));
                     seen.given_up.insert(id, response.given_up);
                     seen.tier_problems.insert(id, response.tier_problems);
                     for report in response.replicas {
@@ -273,6 +274,7 @@ struct ClusterView {
     /// The diverged replicas that each node has given up.
     given_up: BTreeMap<i32, Vec<GivenUpReport>>,
     tier_problems: BTreeMap<i32, Vec<TierProblemReport>>,
+    of_load: Vec<Cause>,
 }
 
 /// A problem of remote storage, with all that report it.
@@ -352,6 +354,7 @@ impl ClusterView {
     /// The findings, worst first. At most one of them says whether a partition can be written.
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
+        findings.extend(self.of_load.iter().map(|cause| (cause.clone(), Vec::new())));
         let mut of_metadata = None;
         let tiering = self.tiering();
         for (key, partition) in &self.partitions {

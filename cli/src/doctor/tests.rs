@@ -1,3 +1,5 @@
+use kauri_protocol::messages::describe_replicas::DescribeReplicasResponse;
+
 use super::*;
 
 const UP: NodeView = NodeView::Up { disk_is_full: false };
@@ -220,4 +222,16 @@ fn damage_withholds_records_only_on_the_leader() {
     };
     assert!(damaged_on(1).unwrap().withholds_records());
     assert_eq!(damaged_on(2), None);
+}
+
+#[test]
+fn load_is_reported_only_where_it_matters() {
+    let names = |busy_percent, idle_cores, dead_bytes| {
+        let report =
+            DescribeReplicasResponse { busy_percent, idle_cores, dead_bytes, total_bytes: 1000, ..Default::default() };
+        Vec::from_iter(Cause::of_load(1, &report).iter().map(Cause::name))
+    };
+    assert_eq!(names(80, 2, 0), ["shard-busy"]);
+    assert_eq!(names(79, 8, 101), ["dead-bytes"]);
+    assert!(names(100, 1, 100).is_empty());
 }

@@ -53,6 +53,8 @@ pub enum Input {
     /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it,
     /// the balancer counts replicas only.
     DiskSpace(DiskSpace),
+    /// How busy the core's thread has been lately. It only serves to advise the operator.
+    ShardLoad(ShardLoad),
     /// One of [`Effects::jobs`] ended.
     JobDone { job: OperationId, output: JobOutput },
     /// One of [`Effects::store`] ended.
@@ -60,6 +62,15 @@ pub enum Input {
 
     /// Hand over leaderships, then ask for [`Exit::Stopped`].
     Shutdown,
+}
+
+/// The load of the last half minute.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShardLoad {
+    /// The share of the time in which the core's thread was not waiting for an input.
+    pub busy_percent: u8,
+    /// Whole cores that the process could have used, and that had nothing to run. Zero if that is unknown.
+    pub idle_cores: u16,
 }
 
 /// A change in a connection's read credit.

@@ -10,7 +10,7 @@ use slog::{Logger, error, info, warn};
 use crate::{
     config::NodeConfig,
     ids::{ClusterId, Uuid},
-    io::{Effects, Exit, Notice, OperationIds},
+    io::{Effects, Exit, Notice, OperationIds, ShardLoad},
     log::identity::{Identity, IdentityKeeper},
     network::Network,
     rng::Rng,
@@ -30,12 +30,33 @@ pub(crate) struct Process {
     /// A pending exit, delayed until the identity file is durable.
     halted: Option<Exit>,
     exit: Option<Exit>,
+    shard_load: ShardLoad,
 }
 
 impl Process {
     pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, id_rng: Rng) -> Self {
         let notices = vec![Notice::Recovered];
-        Self { logger, identity, keeper, id_rng, notices, stop_by: None, must_restart: false, halted: None, exit: None }
+        Self {
+            logger,
+            identity,
+            keeper,
+            id_rng,
+            notices,
+            stop_by: None,
+            must_restart: false,
+            halted: None,
+            exit: None,
+            shard_load: ShardLoad::default(),
+        }
+    }
+
+    /// As the driver last reported it.
+    pub(crate) fn shard_load(&self) -> ShardLoad {
+        self.shard_load
+    }
+
+    pub(crate) fn set_shard_load(&mut self, load: ShardLoad) {
+        self.shard_load = load;
     }
 
     /// Ends the process after this turn.

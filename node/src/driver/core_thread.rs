@@ -27,6 +27,7 @@ use super::{
     job_threads::JobThreads,
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
+    shard_load::BusyTime,
     socket::FAST_WRITE_BYTES_MAX,
     store::StoreTasks,
 };
@@ -39,6 +40,7 @@ pub(crate) struct Drivers {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
     pub(crate) jobs: JobThreads,
+    pub(crate) busy: BusyTime,
     /// `None` without remote storage.
     pub(crate) store: Option<StoreTasks>,
     /// The runtime for peer links.
@@ -72,7 +74,7 @@ pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut drivers
         if let Some(end) = drivers.execute(&mut effects, &mut inbox) {
             return end;
         }
-        now = match drivers.handle_events(&mut core, &mut inbox, clock) {
+        now = match drivers.handle_events(&mut core, &mut inbox, clock, now) {
             Ok(now) => now,
             Err(end) => return end,
         };
@@ -80,12 +82,19 @@ pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut drivers
 }
 
 impl Drivers {
-    /// Passes events to the core until a poll is due, and returns the time for that poll.
-    fn handle_events(&mut self, core: &mut impl Core, inbox: &mut Inbox, clock: Clock) -> Result<Now, NodeEnd> {
+    /// Passes events to the core until a poll is due, and returns the time for that poll. `now` is that of the last one.
+    fn handle_events(
+        &mut self,
+        core: &mut impl Core,
+        inbox: &mut Inbox,
+        clock: Clock,
+        mut now: Now,
+    ) -> Result<Now, NodeEnd> {
         loop {
             let deadline = core.next_deadline();
+            self.busy.add(clock.now().monotonic.since(now.monotonic));
             let has_event = inbox.wait(deadline, clock);
-            let now = clock.now();
+            now = clock.now();
             let is_due = !has_event || deadline.is_some_and(|at| at <= now.monotonic);
             let mut urgency = if is_due { Urgency::Now } else { Urgency::CanWait };
             for event in inbox.take_turn() {
@@ -120,6 +129,7 @@ impl Drivers {
             Event::Measure(reply) => {
                 if !reply.is_closed() {
                     let mut families = core.measure(now);
+                    families.push(self.busy.measure());
                     self.crypto.iter().for_each(|crypto| crypto.measure(&mut families));
                     drop(reply.send(families));
                 }
@@ -149,6 +159,7 @@ impl Drivers {
             | Input::Disk { .. }
             | Input::Store { .. }
             | Input::DiskSpace(_)
+            | Input::ShardLoad(_)
             | Input::Shutdown => {}
         }
     }

@@ -37,10 +37,10 @@ const LOCK: &str = "lock";
 /// The names allowed at the top of a data directory. A mounted ext4 volume has `lost+found`, and the Finder of macOS
 /// leaves `.DS_Store` in a directory that it has shown.
 const KNOWN: [&str; 12] = [
-    "reserve",
     LOCK,
     "identity",
     "identity.new",
+    "reserve",
     "wal",
     "checkpoints",
     "images",

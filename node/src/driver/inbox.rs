@@ -96,6 +96,7 @@ impl Inbox {
                 | Input::JobDone { .. }
                 | Input::Store { .. }
                 | Input::DiskSpace(_)
+                | Input::ShardLoad(_)
                 | Input::Shutdown => false,
             },
             Event::LinkAccepted { .. }

@@ -32,6 +32,7 @@ mod monitor;
 mod node;
 mod pacing;
 mod process;
+mod shard_load;
 mod slots;
 mod socket;
 mod store;
@@ -43,7 +44,7 @@ pub use self::{
     data_directory::{DataDirectory, DataDirectoryError},
     disk::Disk,
     machine::share_of_machine,
-    monitor::serve_metrics,
+    monitor::{Neighbours, serve_metrics},
     node::{Node, NodeEnd, NodeSetup, NodeState, listen},
     process::{allow_many_files, random_seed},
 };

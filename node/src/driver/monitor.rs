@@ -5,7 +5,12 @@
 //! No client can lock others out: at the connection limit, the oldest connection is closed. With security on, samples
 //! that name topics or consumer groups need a token.
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    convert::Infallible,
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use http_body_util::Full;
 use hyper::{
@@ -45,14 +50,60 @@ const READINESS_AGE_MAX: Duration = Duration::from_millis(100);
 const HIDDEN: &str =
     "# Samples that name topics or groups need the bearer token that `kauri key metrics-token` prints.\n";
 
+/// The nodes of a server with several data directories, by their names. A rollout stops all of them together.
+#[derive(Clone, Default)]
+pub struct Neighbours(Arc<std::sync::Mutex<BTreeMap<String, Option<Events>>>>);
+
+impl Neighbours {
+    /// Until this node runs and is ready, none is.
+    pub fn expect(&self, name: String) {
+        self.lock().insert(name, None);
+    }
+
+    /// For a node that the cluster has removed.
+    pub fn forget(&self, name: &str) {
+        self.lock().remove(name);
+    }
+
+    /// Notes the start of a node, if it is expected.
+    pub(super) fn add(&self, name: &str, events: &Events) {
+        if let Some(known) = self.lock().get_mut(name) {
+            *known = Some(events.clone());
+        }
+    }
+
+    /// Why one of the nodes is not ready.
+    async fn obstacle(&self) -> Option<String> {
+        let nodes = self.lock().clone();
+        for (name, events) in nodes {
+            let readiness = match events {
+                Some(events) => query(&events, Event::QueryReadiness).await,
+                None => None,
+            };
+            match readiness {
+                Some(Ok(())) => {}
+                Some(Err(why)) => return Some(format!("{name}: {why}\n")),
+                None => return Some(format!("{name} of this server is down or stuck: see the log\n")),
+            }
+        }
+        None
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<Events>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// State that all HTTP connections share.
 #[derive(Clone)]
 pub(super) struct Monitor {
     events: Events,
+    neighbours: Neighbours,
     logger: Logger,
     /// Cached metrics. Concurrent requests wait on the lock and share one result.
     measured: Arc<Mutex<Option<CachedMetrics>>>,
     checked: Arc<Mutex<Option<CachedReadiness>>>,
+    obstacle: Arc<Mutex<Option<CachedObstacle>>>,
     /// `None`: no token is needed.
     tokens: Option<Arc<[Secret]>>,
 }
@@ -69,6 +120,11 @@ struct CachedReadiness {
     at: Instant,
     /// `None`: the core did not respond.
     readiness: Option<Result<(), NotReady>>,
+}
+
+struct CachedObstacle {
+    at: Instant,
+    text: Option<String>,
 }
 
 /// Serves a node's endpoints until the task is aborted.
@@ -122,8 +178,16 @@ async fn accept<F: Future<Output = Response<Full<Bytes>>> + Send>(
 }
 
 impl Monitor {
-    pub(super) fn new(events: Events, tokens: Option<Vec<Secret>>, logger: Logger) -> Self {
-        Self { events, logger, measured: Arc::default(), checked: Arc::default(), tokens: tokens.map(Arc::from) }
+    pub(super) fn new(events: Events, neighbours: Neighbours, tokens: Option<Vec<Secret>>, logger: Logger) -> Self {
+        Self {
+            events,
+            neighbours,
+            logger,
+            measured: Arc::default(),
+            checked: Arc::default(),
+            obstacle: Arc::default(),
+            tokens: tokens.map(Arc::from),
+        }
     }
 
     async fn reply(&self, method: &Method, path: &str, authorization: Option<&HeaderValue>) -> Response<Full<Bytes>> {
@@ -147,6 +211,10 @@ impl Monitor {
                 Some(Err(why)) if path == "/readyz" || path == "/readyz/clients" && !why.serves_clients() => {
                     say(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
                 }
+                Some(_) if path == "/readyz" => match self.obstacle_of_neighbours().await {
+                    Some(text) => say(StatusCode::SERVICE_UNAVAILABLE, text),
+                    None => say(StatusCode::OK, "ok\n"),
+                },
                 Some(_) => say(StatusCode::OK, "ok\n"),
                 None => unresponsive(),
             },
@@ -166,7 +234,7 @@ impl Monitor {
         if let Some(fresh) = checked.as_ref().filter(|checked| checked.at.elapsed() < READINESS_AGE_MAX) {
             return fresh.readiness.clone();
         }
-        let readiness = self.query(Event::QueryReadiness).await;
+        let readiness = query(&self.events, Event::QueryReadiness).await;
         checked.insert(CachedReadiness { at: Instant::now(), readiness }).readiness.clone()
     }
 
@@ -175,7 +243,7 @@ impl Monitor {
         if let Some(fresh) = measured.as_ref().filter(|measured| measured.at.elapsed() < METRICS_AGE_MAX) {
             return Some(fresh.clone());
         }
-        let mut families = self.query(Event::Measure).await?;
+        let mut families = query(&self.events, Event::Measure).await?;
         process::measure(&mut families);
         let all = Bytes::from(exposition::write(&families));
         let public = if self.tokens.is_some() {
@@ -187,11 +255,20 @@ impl Monitor {
         Some(measured.insert(CachedMetrics { at: Instant::now(), all, public }).clone())
     }
 
-    async fn query<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
-        let (reply, receiver) = oneshot::channel();
-        self.events.send(event(reply)).ok()?;
-        timeout(RESPONSE_MAX, receiver).await.ok()?.ok()
+    async fn obstacle_of_neighbours(&self) -> Option<String> {
+        let mut cached = self.obstacle.lock().await;
+        if let Some(fresh) = cached.as_ref().filter(|cached| cached.at.elapsed() < READINESS_AGE_MAX) {
+            return fresh.text.clone();
+        }
+        let text = self.neighbours.obstacle().await;
+        cached.insert(CachedObstacle { at: Instant::now(), text }).text.clone()
     }
+}
+
+async fn query<T>(events: &Events, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+    let (reply, receiver) = oneshot::channel();
+    events.send(event(reply)).ok()?;
+    timeout(RESPONSE_MAX, receiver).await.ok()?.ok()
 }
 
 fn metrics_response(metrics: Bytes) -> Response<Full<Bytes>> {

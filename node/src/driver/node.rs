@@ -38,7 +38,8 @@ use super::{
     event::{Event, Events, send_input},
     job_threads::JobThreads,
     links,
-    monitor::{self, Monitor},
+    monitor::{self, Monitor, Neighbours},
+    shard_load::{self, BusyTime},
     slots::ConnectionSlots,
     store::StoreTasks,
     thread,
@@ -66,6 +67,8 @@ pub struct NodeSetup {
     pub peer_listener: TcpListener,
     /// The listener for metrics and health checks.
     pub metrics_listener: Option<TcpListener>,
+    /// The nodes that its `/readyz` covers too.
+    pub neighbours: Neighbours,
     /// Present if the core's configuration has security.
     pub security: Option<NodeSecurity>,
     /// Present if the core's configuration has `remote_storage`.
@@ -125,6 +128,7 @@ impl Node {
             client_listeners,
             peer_listener,
             metrics_listener,
+            neighbours,
             security,
             store,
             resources,
@@ -160,6 +164,8 @@ impl Node {
         };
         let store_runtime = store.as_ref().map(|_| store_runtime()).transpose()?;
         let slots = ConnectionSlots::new(resources.machine);
+        let busy = BusyTime::default();
+        neighbours.add(&name, &events);
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
             links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
@@ -176,9 +182,10 @@ impl Node {
             );
             listeners.push(clients_runtime.spawn(clients));
             listeners.push(clients_runtime.spawn(disk_space::report(path, watched.clone(), events.clone())));
+            listeners.push(clients_runtime.spawn(shard_load::report(busy.clone(), events.clone())));
             if let Some(listener) = metrics_listener {
                 let tokens = crypto.as_ref().and_then(|crypto| crypto.security.metrics_tokens());
-                let monitor = Monitor::new(events.clone(), tokens, logger.clone());
+                let monitor = Monitor::new(events.clone(), neighbours, tokens, logger.clone());
                 listeners.push(clients_runtime.spawn(monitor::serve(listen(listener)?, monitor)));
             }
         }
@@ -186,6 +193,7 @@ impl Node {
             events: events.clone(),
             disk,
             jobs: JobThreads::new(&name),
+            busy,
             store: store.zip(store_runtime.as_ref()).map(|(store, it)| StoreTasks::new(store, it.handle().clone())),
             links_runtime: links_runtime.handle().clone(),
             crypto,

@@ -52,6 +52,8 @@ impl Layer {
                         layer.add(key, text_of(TEXT, item).ok_or_else(type_error)?, origin);
                     }
                 }
+                // One directory needs no brackets.
+                (_, DeValue::String(text)) if key == Key::DataDirectory => layer.set_text(key, text, &origin),
                 (syntax, value) => match text_of(syntax, value) {
                     Some(text) => layer.set(key, text, origin),
                     None => return Err(wrong_type(origin, name, syntax, value)),

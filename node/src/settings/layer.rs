@@ -57,6 +57,10 @@ impl Layer {
     /// Sets a value from a variable or a flag, where lists are separated by commas.
     pub(crate) fn set_text(&mut self, key: Key, value: &str, origin: &Origin) {
         match key.setting().syntax {
+            // Spaces around a single path are refused later, since they may be a part of it.
+            Syntax::List(_) if key == Key::DataDirectory && !value.contains(',') => {
+                self.set(key, value.to_owned(), origin.clone());
+            }
             Syntax::Nodes | Syntax::List(_) => {
                 self.values.remove(&key);
                 for node in value.split(',') {

@@ -7,9 +7,9 @@ use super::Key;
 /// What is wrong with the value of a key, and what to write instead.
 pub fn syntax_hint(key: Key, text: &str) -> Option<&'static str> {
     match key {
-        Key::DataDirectory if text.contains([',', ';']) || text.contains(":/") || text.contains(" /") => Some(
-            "a node has one data directory, unlike Kafka's log.dirs: name one, and join several disks with RAID or LVM",
-        ),
+        Key::DataDirectory if text.contains([',', ';']) || text.contains(":/") || text.contains(" /") => {
+            Some("a node has one data directory; to give a server several, put commas between them")
+        }
         Key::ClusterKey | Key::ClientCa | Key::AuditLog if text.contains(',') => Some("name one file"),
         Key::DataDirectory | Key::ClusterKey | Key::ClientCa | Key::AuditLog if text.starts_with('~') => {
             Some("~ is not expanded: write the whole path")

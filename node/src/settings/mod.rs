@@ -5,6 +5,7 @@
 //! key would otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
 
 mod console;
+mod directories;
 mod environment;
 mod file;
 mod layer;

@@ -18,7 +18,7 @@ use super::{
     security::SecuritySettings,
 };
 
-/// What `kauri server` needs to start.
+/// What `kauri server` needs to start one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerSettings {
     pub config: NodeConfig,
@@ -103,6 +103,7 @@ pub enum SettingsError {
 }
 
 impl ServerSettings {
+    /// The node of the first data directory.
     /// `layers` override each other in their order. `seed` is the source of the node's randomness.
     pub fn new(layers: impl IntoIterator<Item = Layer>, machine: Machine, seed: u64) -> Result<Self, SettingsError> {
         let mut layer = Layer::default();
@@ -115,7 +116,8 @@ impl ServerSettings {
         if peers.is_empty() && join.is_empty() {
             return Err(SettingsError::NoCluster);
         }
-        let data_directory: PathBuf = values.required(Key::DataDirectory, "a path")?;
+        let directories: Vec<PathBuf> = values.all(Key::DataDirectory, "a path")?;
+        let data_directory = directories.into_iter().next().ok_or_else(|| missing(Key::DataDirectory))?;
         let listeners = listeners::from_values(&values)?;
         let Listener { listen, advertised, .. } = listeners[0].clone();
         let node = match node {
@@ -169,10 +171,10 @@ const DIALLED: &str = "a HOST:PORT that can be connected to";
 /// A joining node's default peer port is its client port plus this offset.
 const PEER_PORT_OFFSET: u16 = 100;
 
-pub(super) struct Values(Layer);
+pub(super) struct Values(pub(super) Layer);
 
 impl Values {
-    fn all<T: Parse>(&self, key: Key, expected: &str) -> Result<Vec<T>, SettingsError> {
+    pub(super) fn all<T: Parse>(&self, key: Key, expected: &str) -> Result<Vec<T>, SettingsError> {
         self.all_with(key, expected, T::parse)
     }
 
@@ -418,7 +420,7 @@ fn check_listeners<'a>(listeners: impl Iterator<Item = (Key, Option<&'a Endpoint
     Ok(())
 }
 
-fn collide(first: &Endpoint, second: &Endpoint) -> bool {
+pub(super) fn collide(first: &Endpoint, second: &Endpoint) -> bool {
     // Port 0 picks a different free port each time.
     first.port != 0
         && first.port == second.port

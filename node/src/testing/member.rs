@@ -82,6 +82,7 @@ impl Member {
             client_listeners: listeners.collect::<io::Result<_>>()?,
             peer_listener: self.peer_port.listen()?,
             metrics_listener: None,
+            neighbours: Default::default(),
             security: None,
             store: Store::of_node(&mut config).map_err(io::Error::other)?,
             resources: config.resources,

@@ -74,6 +74,7 @@ impl Fixture {
             client_listeners: vec![(client_listener, kauri_core::config::SecurityProtocol::Plaintext)],
             peer_listener,
             metrics_listener: None,
+            neighbours: Default::default(),
             security: None,
             store: None,
             resources: Resources::REFERENCE,
@@ -476,7 +477,7 @@ fn a_graceful_shutdown_waits_for_the_core_and_releases_all_resources() {
     let file = FileName::Wal(FileSequence(1));
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientFrame { connection, frame } => echo(connection, frame, effects),
-        Input::DiskSpace(_) => {}
+        Input::DiskSpace(_) | Input::ShardLoad(_) => {}
         Input::Shutdown => {
             let write = DiskAction::Write { file, offset: 0, slices: vec![Bytes::from_static(b"the end")] };
             effects.wal.push(numbered(1, write));

@@ -71,7 +71,7 @@ fn lists_and_unexpanded_values_are_refused() {
         ("KAURI_OAUTH_AUDIENCE", "a"),
     ];
     for (key, text, advice) in [
-        (Key::DataDirectory, "/disk1,/disk2", "one data directory"),
+        (Key::DataDirectory, "/disk1;/disk2", "one data directory"),
         (Key::DataDirectory, "/disk1:/disk2", "one data directory"),
         (Key::DataDirectory, "/disk1 /disk2", "one data directory"),
         (Key::DataDirectory, "~/kauri", "~ is not expanded"),
@@ -444,4 +444,42 @@ fn limits_derive_from_the_memory_unless_they_are_set() {
     let connections = |count| resources(&[(Key::Memory, "2GiB"), (Key::MaxConnections, count)]).unwrap().connections;
     assert_eq!(connections("7"), 7);
     assert!(connections("2147483647") < Machine::REFERENCE.open_files, "descriptors are left for files");
+}
+
+fn nodes_of(more: &str) -> Result<Vec<ServerSettings>, SettingsError> {
+    let text = format!("node = 1\nlisten = \"one:9092\"\n{more}\n[[nodes]]\nid = 1\naddress = \"one:9192\"\n");
+    let layer = Layer::from_toml(Path::new("kauri.toml"), &text)?;
+    ServerSettings::of_directories([layer], |_| Machine::REFERENCE, "machine", 7)
+}
+
+#[test]
+fn each_data_directory_gets_a_node_with_its_own_ports_and_share_of_memory() {
+    let nodes = nodes_of("data_dir = ['/a', '/b', '/c']\nmemory = '3GiB'\nmetrics_listen = 'one:9644'").unwrap();
+    let ports = |node: &ServerSettings| {
+        [node.config.advertised(), &node.peer_listen, node.metrics_listen.as_ref().unwrap()].map(|it| it.port)
+    };
+    assert_eq!(Vec::from_iter(nodes.iter().map(ports)), [[9092, 9192, 9644], [9102, 9202, 9654], [9112, 9212, 9664]]);
+    for node in &nodes {
+        assert_eq!(node.config.host.as_deref(), Some("machine"));
+        assert_eq!(node.config.resources.machine.memory_bytes, 1 << 30);
+    }
+    assert_eq!(nodes[2].config.join, ["one:9192"]);
+    assert_eq!(nodes_of("data_dir = '/a,/b'").unwrap()[1].config.node, nodes[1].config.node);
+    assert_eq!(nodes_of("data_dir = '/a'").unwrap()[0].config.host, None);
+}
+
+#[test]
+fn nodes_of_one_server_that_would_collide_are_refused() {
+    for (more, expected) in [
+        ("data_dir = ['/a', '/a/']", "overlap"),
+        ("data_dir = ['/a', '/a/b']", "overlap"),
+        ("data_dir = ['/a', '/b']\nmetrics_listen = 'one:9102'", "both need port 9102"),
+        ("data_dir = ['/a', '/b']\nmetrics_listen = 'one:65530'", "port 65540 does not exist"),
+        ("data_dir = ['/a', '/b']\nmemory = '300MiB'", "at least 512MiB"),
+        ("data_dir = ['/a', '/b']\n[[nodes]]\nid = 2\naddress = 'one:9202'\nvoter = false", "gives to node 2"),
+        ("data_dir = []", "data_dir is missing"),
+    ] {
+        let message = nodes_of(more).expect_err(more).to_string();
+        assert!(message.contains(expected), "{message}");
+    }
 }

@@ -83,6 +83,7 @@ pub(super) fn add_input(digest: &mut Digest, input: &Input) {
         Input::Shutdown => digest.number(20),
         Input::JobDone { job, .. } => digest.numbers([22, job.number]),
         Input::Store { operation, result } => digest.numbers([23, operation.number, u64::from(result.is_ok())]),
+        Input::ShardLoad(load) => digest.number(load.busy_percent.into()),
         Input::DiskSpace(space) => digest.number(space.free_bytes),
     }
 }

@@ -40,8 +40,9 @@ settings! {
         /// The id of this node, or auto.
         /// `auto` [finds or derives an id](configuration.md#joining-a-cluster).
         Node = Setting::new("node", Syntax::NumberOrAuto, ConfigKind::Text);
-        /// The data directory of this node.
-        DataDirectory = text("data_dir", "DIR");
+        /// The data directory. With several, the server runs one node for each.
+        /// See [several nodes on one host](../operations/sizing.md).
+        DataDirectory = Setting::new("data_dir", Syntax::List("DIR,..."), ConfigKind::Text);
         /// The nodes that form a new cluster and their peer addresses, with /learner after a node that does not vote.
         /// A file lists them as [tables](configuration.md#a-complete-file).
         Nodes = Setting::new("nodes", Syntax::Nodes, ConfigKind::Text);

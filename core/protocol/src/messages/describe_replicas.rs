@@ -40,6 +40,11 @@ message! {
         traffic: Vec<TrafficReport> [0..],
         /// The node's problems with tiered storage, and those of the requested topics.
         tier_problems: Vec<TierProblemReport> [0..],
+        /// How busy the node's shard thread was in the last half minute, and how many cores were idle beside it.
+        busy_percent: i32 [0.., tag 0, ignorable],
+        idle_cores: i32 [0.., tag 1, ignorable],
+        /// An estimate of the bytes in kept WAL files that no segment needs.
+        dead_bytes: i64 [0.., tag 2, ignorable],
     }
 }
 

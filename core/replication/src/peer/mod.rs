@@ -383,6 +383,7 @@ impl Peers {
             | Input::JobDone { .. }
             | Input::Store { .. }
             | Input::DiskSpace(_)
+            | Input::ShardLoad(_)
             | Input::Shutdown => return None,
         }
         self.idle = None;

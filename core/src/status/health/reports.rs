@@ -56,6 +56,9 @@ pub(crate) fn describe_replicas(
         total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
         usable_bytes: space.map_or(-1, |space| signed(space.free_bytes)),
         traffic: broker.traffic.reports(),
+        busy_percent: broker.process.shard_load().busy_percent.into(),
+        idle_cores: broker.process.shard_load().idle_cores.into(),
+        dead_bytes: signed(broker.storage.counts().kept.dead_bytes),
         tier_problems: tier_problems(broker, now, only),
         ..Default::default()
     }
