@@ -143,9 +143,11 @@ pub const SEGMENT_WRITE_BYTES_MAX: usize = 8 << 20;
 /// The first allocation for a partition's in-memory batches. Each further one doubles, up to [`SEGMENT_CHUNK_BYTES`].
 pub const TAIL_CHUNK_BYTES_MIN: usize = 4 << 10;
 
-/// Bytes proposed but not yet applied, per group and per shard; beyond it produce requests wait.
+/// Bytes that a group has proposed to Raft but not yet applied.
 pub const GROUP_PROPOSED_BYTES_MAX: usize = 16 << 20;
-pub const SHARD_PROPOSED_BYTES_MAX: usize = 64 << 20;
+/// The same for all groups, with their queues; beyond it produce requests wait. One WAL write syncs while the next one
+/// gathers. More would only wait, in the memory of every replica, and make long turns when it is applied.
+pub const SHARD_PROPOSED_BYTES_MAX: usize = 2 * WAL_WRITE_BYTES_MAX;
 /// Largest Raft append message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Largest payload of one entry: the largest batch plus the command's overhead.

@@ -89,7 +89,7 @@ impl Resources {
             conversion_bytes: memory / 16,
             // Cap these two buffers: they hold data only until it is written, so the page cache uses memory better.
             entry_cache_bytes: clamp(memory / 16, 0, 256 * MIB),
-            tail_bytes: clamp(memory / 16, 0, 128 * MIB),
+            tail_bytes: clamp(memory / 16, 0, 96 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
             tier_cache_bytes: memory / 16,
