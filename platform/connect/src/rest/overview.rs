@@ -13,7 +13,7 @@ use crate::{
     Status, Worker,
     config::DEAD_LETTER_TOPIC,
     connector::Direction,
-    worker::{Connector, TaskId, Topics, cluster_error, group_of},
+    worker::{Connector, TaskId, Topics, cluster_error, group_of, total_lag},
 };
 
 pub(super) async fn show(State(worker): State<Worker>) -> Json<Value> {
@@ -52,11 +52,9 @@ pub(super) async fn lag(State(worker): State<Worker>, Named(connector, _): Named
     let committed = admin.group_offsets(&group_of(&connector.name)).await.map_err(cluster_error)?;
     let logs = try_join_all(topics.iter().map(|topic| admin.offsets(topic))).await.map_err(cluster_error)?;
     let lags = topics.iter().zip(logs).map(|(topic, logs)| {
-        let lags = logs.iter().map(|(index, log)| {
-            let next = committed.get(&(topic.clone(), *index)).unwrap_or(&log.start);
-            log.end.saturating_sub(*next).max(0)
-        });
-        json!({"topic": **topic, "partitions": logs.len(), "lag": lags.fold(0, i64::saturating_add)})
+        let partitions =
+            logs.iter().map(|(index, log)| (log.clone(), committed.get(&(topic.clone(), *index)).copied()));
+        json!({"topic": **topic, "partitions": logs.len(), "lag": total_lag(partitions)})
     });
     Ok(Json(lags.collect()))
 }

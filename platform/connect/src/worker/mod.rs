@@ -42,7 +42,7 @@ pub use self::{
 };
 pub(crate) use self::{
     plan::{Connector, TaskId},
-    sink::{Topics, group_of, run as run_sink, topic_filter},
+    sink::{Topics, group_of, run as run_sink, topic_filter, total_lag},
     source::run as run_source,
     task::{Counters, Task, guarded},
 };

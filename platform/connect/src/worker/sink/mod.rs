@@ -14,7 +14,7 @@ pub(super) mod starts;
 mod topics;
 mod writes;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use kauri_client::{ErrorKind, Event, NewTopic, Rebalance, Start, Str, Subscription};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -40,6 +40,13 @@ const STALL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) fn group_of(connector: &str) -> String {
     format!("connect-{connector}")
+}
+
+/// The lag of partitions, each with the offsets of its log and its committed offset.
+pub(crate) fn total_lag(partitions: impl IntoIterator<Item = (Range<i64>, Option<i64>)>) -> u64 {
+    let lags = partitions.into_iter().map(|(log, committed)| log.end.saturating_sub(committed.unwrap_or(log.start)));
+    // A commit may be newer than the end that was read.
+    lags.map(|lag| u64::try_from(lag).unwrap_or(0)).fold(0, u64::saturating_add)
 }
 
 pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()> {
@@ -352,17 +359,16 @@ impl<'a, S: Sink> Running<'a, S> {
     async fn fresh_lag(&mut self) -> Option<u64> {
         let admin = self.task.worker.client().admin();
         let assignment = self.subscription.assignment();
-        let mut lag = 0;
+        let mut partitions = Vec::new();
         for topic in self.topics.names.clone() {
             for (index, log) in admin.offsets(&topic).await.ok()? {
                 let key = (topic.clone(), index);
                 if assignment.contains(&key) {
-                    let next = self.committed(&key).unwrap_or(log.start);
-                    lag += u64::try_from(log.end - next).unwrap_or(0);
+                    partitions.push((log, self.committed(&key)));
                 }
             }
         }
-        Some(lag)
+        Some(total_lag(partitions))
     }
 
     fn report(&self, lag: Option<u64>) {
@@ -396,4 +402,14 @@ fn received(event: Option<kauri_client::Result<Event>>) -> Result<Event> {
         )),
         _ => cluster_error(error),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lag_counts_from_the_commit_or_else_the_start_and_is_never_negative() {
+        assert_eq!(total_lag([(0..10, Some(7)), (100..120, None), (0..5, Some(6))]), 23);
+    }
 }
