@@ -158,6 +158,16 @@ def test_the_backlog_of_an_outbox_keeps_its_order(cluster, database, worker):
     assert Topics(cluster, "outbox.event.order").take(60) == [("7", n) for n in range(60)]
 
 
+def test_an_invented_key_does_not_refuse_an_empty_table(database, worker):
+    database.sql("CREATE TABLE days (day text PRIMARY KEY, n int)")
+    parse = {"type": "TimestampConverter$Value", "field": "day", "format": "yyyy-MM-dd", "target.type": "Date"}
+    config = documented("shop", url=database.url, tables="public.days", transforms="row,day", transforms_row_type="ExtractNewRecordState")
+    config |= {f"transforms.day.{name}": value for name, value in parse.items()}
+    assert worker.check(days=config) == ""
+    database.sql("INSERT INTO days VALUES ('soon')")
+    assert "day cannot be converted" in worker.check(days=config)
+
+
 def test_a_part_of_a_key_is_not_taken_for_the_key(cluster, database, worker):
     database.sql("CREATE TABLE pairs (site int, mail text, PRIMARY KEY (site, mail)); CREATE PUBLICATION half FOR TABLE pairs (site)")
     config = documented("shop", url=database.url, tables="public.pairs", publication_name="half")

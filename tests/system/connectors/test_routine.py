@@ -77,6 +77,7 @@ POSTGRES_STEPS = {
     "an index": ["CREATE INDEX CONCURRENTLY ON users (name)", "REINDEX TABLE CONCURRENTLY users"],
     "a partition": ["CREATE TABLE events_2 PARTITION OF events DEFAULT", "INSERT INTO events VALUES (5000)"],
     "a dropped column": ["ALTER TABLE users DROP note"],
+    "a dropped column of an enum": ["ALTER TABLE users DROP role"],
     "a truncation": ["TRUNCATE events"],
 }
 CASES = {

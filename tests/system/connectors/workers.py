@@ -45,6 +45,14 @@ class Worker(Server):
         status, response = self.rest("PUT", f"/connectors/{name}/config", config)
         assert status in (200, 201), f"{name} was refused with {status}: {response}"
 
+    def check(self, **configs):
+        """Runs `kauri-connect check`. Returns what it prints if it fails, and otherwise an empty string."""
+        files = [self.directory / f"{name}.json" for name in configs]
+        for file in files:
+            file.write_text(json.dumps({"name": file.stem, "config": configs[file.stem]}))
+        done = subprocess.run([PROGRAM, "check", *files], env=self.environment, capture_output=True, text=True)
+        return f"exit code {done.returncode}: {done.stdout}{done.stderr}" if done.returncode else ""
+
     def verify(self, source, sink, wait=3):
         """Runs `kauri-connect verify` for two connectors. Returns its exit code, and its report by table."""
         files = [self.directory / f"{name}.json" for name in (source, sink)]
