@@ -110,7 +110,7 @@ const PARTS: [Part; 5] = [
             ("worker/keys.rs", "Fit load"),
             ("sink/starts.rs", "get"),
             ("worker/histories.rs", "committed origin_of"),
-            ("capture/tables.rs", "key_hash"),
+            ("capture/tables.rs", "key_hash names_hash"),
             ("elasticsearch/mod.rs", "action"),
             ("elasticsearch/receipt.rs", "read write"),
             ("connector/sink.rs", "order"),

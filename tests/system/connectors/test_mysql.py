@@ -166,6 +166,22 @@ def test_a_key_may_change_only_in_its_case(cluster, database, worker):
     until_copied(database, "users", "users_copy")
 
 
+def test_only_another_primary_key_sends_a_table_again(cluster, database, worker):
+    script(database, "CREATE TABLE seats (id int PRIMARY KEY, n int NOT NULL)", "INSERT INTO seats VALUES (1, 7)")
+    capture(worker, database, "seats", topic_creation_default_partitions=1, **PLAIN)
+    topic = Topics(cluster, "seats.shop.seats")
+    script(database, "ALTER TABLE seats DROP PRIMARY KEY, ADD PRIMARY KEY (id)", "UPDATE seats SET n = 8")
+    assert summary(topic.take(2)) == [(1, "r"), (1, "u")]
+    until("no snapshot is left", lambda: worker.has_read_snapshots("seats"))
+    database.sql("UPDATE seats SET n = 9")
+    assert summary(topic.take(1)) == [(1, "u")]
+    for key in {"n": 9}, {"id": 1}:
+        database.sql(f"ALTER TABLE seats DROP PRIMARY KEY, ADD PRIMARY KEY ({', '.join(key)})")
+        records = topic.take(2)
+        assert [value["op"] for _, value in records] == ["t", "r"]
+        assert records[1][0] == key
+
+
 def test_a_table_without_a_key_is_created_and_follows(cluster, database, worker):
     log = Orders(database, "log")
     log.change(100, "i")

@@ -50,6 +50,7 @@ MYSQL_STEPS = {
         "DROP TABLE _users_old",
     ],
     "a cascade that does not fire": ["ALTER TABLE events ADD FOREIGN KEY (id) REFERENCES users (id) ON DELETE CASCADE"],
+    "the same primary key": ["ALTER TABLE users DROP PRIMARY KEY, ADD PRIMARY KEY (id)"],
     "a longer varchar": ["ALTER TABLE users MODIFY name varchar(600)"],
     "a value of an enum": ["ALTER TABLE users MODIFY role enum('a', 'b', 'c')"],
     "a comment": ["ALTER TABLE users CHANGE name name varchar(600) COMMENT 'in full'"],

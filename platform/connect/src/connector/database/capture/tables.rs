@@ -54,6 +54,9 @@ pub(in crate::connector::database) struct State {
     pub(in crate::connector::database) former: BTreeSet<u32>,
     /// A hash of the names and types of its key, as its topic has it.
     pub(super) key: Option<u32>,
+    /// A hash of only the names of the key that its last records had. A statement in MySQL's log has no types.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_names: Option<u32>,
     /// Numbers by which PostgreSQL's source notices changes that the log lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(in crate::connector::database) catalog: Vec<Vec<u32>>,
@@ -93,6 +96,12 @@ impl State {
     /// Whether it follows the stream, or will do so again by itself.
     pub(super) fn is_live(&self) -> bool {
         self.stopped.is_none() || self.is_waiting
+    }
+
+    /// Whether a new primary key with these columns changes nothing. Their order matters to a running snapshot.
+    #[cfg(feature = "mysql")]
+    pub(in crate::connector::database) fn keeps_key(&self, columns: &[String]) -> bool {
+        self.snapshot.is_none() && self.key_names == Some(names_hash(columns.iter().map(String::as_str)))
     }
 
     pub(super) fn clear_warnings(&mut self) {
@@ -323,6 +332,9 @@ impl Tables {
         }
         if let Some(state) = self.state(&name.to_string()) {
             state.key.get_or_insert(key_hash(columns));
+            let names = names_hash(columns.1.iter().map(|&at| &*columns.0[at].name));
+            // A snapshot can see another key before the stream has its statement, which must not look harmless then.
+            state.key_names = state.key_names.is_none_or(|old| old == names).then_some(names);
         }
         Table::new(&self.options, &self.source, name, columns)
     }
@@ -435,6 +447,7 @@ impl Tables {
 
     /// Its rows have other keys than its topic has.
     pub(super) fn rekeyed(&mut self, name: &str) {
+        self.live(name).into_iter().for_each(|state| state.key_names = None);
         let truncates = self.may_truncate(name, "has other keys");
         self.request(name, truncates);
     }
@@ -531,6 +544,12 @@ pub(in crate::connector::database) fn name_hash(name: &str) -> u32 {
     let mut hasher = SipHasher13::new();
     hasher.write(name.as_bytes());
     hasher.finish() as u32 >> 2 | 1
+}
+
+/// Neither their order nor their case counts.
+fn names_hash<'a>(names: impl Iterator<Item = &'a str>) -> u32 {
+    let sorted = BTreeSet::from_iter(names.map(str::to_lowercase));
+    name_hash(&Vec::from_iter(sorted).join("\0"))
 }
 
 /// The width of an integer does not count, because a wider one has the same values.

@@ -541,6 +541,10 @@ impl MySqlLog {
         for (name, effect) in Vec::from_iter(effects.filter(|_| !transaction.is_repeated)) {
             // A table that is ahead has had this statement, and one that is held gets it later.
             let Some(state) = tables.state(&name) else { continue };
+            let effect = match statement.key_replacement() {
+                Some(new) if effect == Effect::Rekeys && state.keeps_key(&new.columns) => new.effect,
+                _ => effect,
+            };
             let mut reuses_name = false;
             if is_alone && effect != Effect::Mentions {
                 state.former.extend(statement.removed_columns().map(|name| name_hash(&name)));

@@ -18,13 +18,22 @@ pub(super) enum Effect {
     Retypes,
     /// It gives all rows a new value, or a value another name.
     Fills,
-    /// It gives the table another primary key, which may have the name and the type of the earlier one.
+    /// It defines the primary key. Its rows may get other keys, even under the name and the type of the earlier ones.
     Rekeys,
     /// It may remove rows. The text completes "the table x".
     Removes(&'static str),
     /// It may also add or change rows.
     Replaces(&'static str),
     Truncates,
+}
+
+/// A statement that drops the primary key, and adds one of columns that the table had before.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct KeyReplacement {
+    /// In lower case.
+    pub(super) columns: Vec<String>,
+    /// That of the rest of the statement.
+    pub(super) effect: Effect,
 }
 
 /// A word or a name. A string is an empty word.
@@ -189,6 +198,29 @@ impl<'a> Statement<'a> {
         })
     }
 
+    /// For [`Effect::Rekeys`]. If the earlier key had the same columns, each row keeps its key.
+    pub(super) fn key_replacement(&self) -> Option<KeyReplacement> {
+        let of_key = Vec::from_iter(self.clauses().filter(|clause| clause.effect() == Effect::Rekeys));
+        if !of_key.iter().any(|clause| clause.verb.is("DROP")) {
+            return None;
+        }
+        let added = of_key.iter().find(|clause| clause.verb.is("ADD") && clause.column().is_empty())?;
+        // A name may be followed by a length or a direction.
+        let parts =
+            added.rest.windows(2).filter(|pair| pair[1].depth == 1 && (pair[0].depth == 0 || pair[1].follows_comma));
+        let columns = Vec::from_iter(parts.map(|pair| pair[1].text.to_lowercase()));
+        if self.removed_columns().any(|name| columns.contains(&name)) {
+            return None;
+        }
+        let others = self.clauses().map(|clause| clause.effect()).filter(|effect| *effect != Effect::Rekeys);
+        // A new type can change the keys, and only a truncation removes the old ones.
+        let retypes_key = self.clauses().filter(|clause| clause.effect() == Effect::Retypes).any(|clause| {
+            clause.verb.is("CONVERT")
+                || clause.column().first().is_some_and(|name| columns.contains(&name.text.to_lowercase()))
+        });
+        (!retypes_key).then(|| KeyReplacement { columns, effect: others.max().unwrap_or(Effect::Alters) })
+    }
+
     /// Whether it may change tables that it does not name, through a trigger, a view or a function. The server's own
     /// tables, where hosted servers write their heartbeats, can have no triggers.
     pub(super) fn may_write_others(&self) -> bool {
@@ -246,6 +278,28 @@ mod tests {
         let all =
             ["/* x */ update shown SET n = 1", "INSERT INTO mysql.rds_heartbeat2 VALUES (1)", "DROP TEMPORARY TABLE t"];
         assert_eq!(all.map(|sql| Statement::new(sql, "shop").may_write_others()), [true, false, false]);
+    }
+
+    #[test]
+    fn a_key_is_only_replaced_if_its_columns_stay_as_they_are() {
+        let replacement = |columns: &str, effect| {
+            Some(KeyReplacement { columns: columns.split(' ').map(str::to_owned).collect(), effect })
+        };
+        for (rest, expected) in [
+            ("ADD PRIMARY KEY (ID)", replacement("id", Effect::Alters)),
+            ("ADD CONSTRAINT k PRIMARY KEY USING BTREE (`a`(9) DESC, b)", replacement("a b", Effect::Alters)),
+            ("ADD PRIMARY KEY (id), ADD n int DEFAULT 1", replacement("id", Effect::Fills)),
+            ("ADD PRIMARY KEY (id), MODIFY n bigint", replacement("id", Effect::Retypes)),
+            ("ADD PRIMARY KEY (id), MODIFY id decimal(9)", None),
+            ("DROP id, ADD id serial, ADD PRIMARY KEY (id)", None),
+            ("RENAME COLUMN id TO old, CHANGE n id int, ADD PRIMARY KEY (id)", None),
+            ("ADD n int(9) PRIMARY KEY", None),
+            ("ADD INDEX (id)", None),
+        ] {
+            let sql = format!("ALTER TABLE t DROP PRIMARY KEY, {rest}");
+            assert_eq!(Statement::new(&sql, "shop").key_replacement(), expected, "{sql}");
+        }
+        assert_eq!(Statement::new("ALTER TABLE t ADD PRIMARY KEY (id)", "shop").key_replacement(), None);
     }
 
     #[test]
