@@ -175,6 +175,43 @@ def test_migrations_that_log_no_rows_reach_the_copy(source, target, worker):
     until("the row is gone", lambda: not target.sql("SELECT * FROM altered.paused"))
 
 
+def operations(cluster, topic, count):
+    return "".join(json.loads(it.value())["payload"]["op"] for it in messages(cluster, topic, count))
+
+
+def until_settled(worker, name):
+    """Waits until a source has neither a suspicion nor a snapshot left."""
+
+    def is_settled():
+        position = json.dumps(worker.rest("GET", f"/connectors/{name}/offsets"))
+        return '"suspicions"' not in position and '"snapshot": false' in position
+
+    until(f"{name} has settled", is_settled)
+
+
+def test_a_default_sends_a_rewritten_table_again_only_if_it_has_filled_rows(cluster, source, target, worker):
+    changes = {
+        "later": "ADD v int; ALTER TABLE {0} ALTER v SET DEFAULT 1",
+        "filled": "ADD v int DEFAULT 1",
+        "partly": "ADD v int DEFAULT 1; UPDATE {0} SET v = NULL WHERE id = 1",
+    }
+    source.sql("CREATE SCHEMA defaults")
+    for name in changes:
+        source.sql(f"CREATE TABLE defaults.{name} (id int PRIMARY KEY); INSERT INTO defaults.{name} VALUES (1), (2)")
+    capture(worker, source, "defaults", topic_creation_default_partitions=1)
+    # One survey must see all the statements.
+    stop(worker, "defaults")
+    for name, change in changes.items():
+        source.sql(("ALTER TABLE {0} " + change).format(f"defaults.{name}"))
+        source.sql(f"VACUUM FULL defaults.{name}")
+    worker.rest("PUT", "/connectors/defaults/resume")
+    assert operations(cluster, "db.defaults.filled", 4) == "rrrr", "that needs no copy to compare"
+    copy(worker, target, "defaults")
+    until_same(source, target, "SELECT id, v FROM defaults.partly")
+    until_settled(worker, "defaults")
+    assert operations(cluster, "db.defaults.later", 2) == "rr"
+
+
 def test_a_snapshot_goes_on_after_a_kill_beside_a_writer(cluster, source, target, worker):
     source.sql("CREATE SCHEMA big; CREATE TABLE big.counts (id int PRIMARY KEY, n int); INSERT INTO big.counts SELECT generate_series(1, 30000), 0")
     source.sql("CREATE TABLE big.log (n int); ALTER TABLE big.log REPLICA IDENTITY FULL; INSERT INTO big.log SELECT n % 9 FROM generate_series(1, 500) n")

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Connection, traces::compare};
+use super::{
+    Connection,
+    traces::{compare, possibly_filled},
+};
 use crate::{
     Error, Result,
     connector::database::{
@@ -11,6 +14,9 @@ use crate::{
         quoted,
     },
 };
+
+/// How many rows are searched for a null in a new column. The stream waits meanwhile.
+const PROBED_ROWS_MAX: usize = 1000;
 
 /// One row for each table of the OIDs in `$1`. `$2` is the publication.
 ///
@@ -138,7 +144,7 @@ impl Connection {
                 Some(why) if !row.get::<_, bool>("has_index") && !tables.expects(&text) => Finding::Omitted(why),
                 Some(why) => Finding::Failure(why),
                 None => {
-                    captured.push((text, row));
+                    captured.push((name.clone(), row));
                     warning.map_or(Finding::Fine, Finding::Warning)
                 }
             };
@@ -163,9 +169,27 @@ impl Connection {
         let entries: BTreeMap<u32, u32> = rows.iter().map(|row| (row.get(0), row.get(2))).collect();
         for (name, row) in captured {
             let entry = entries.get(&row.get("oid")).copied().unwrap_or(0);
-            compare(tables, &name, row, rows.first().map_or(0, |row| row.get(1)), entry);
+            let text = name.to_string();
+            let mut with_nulls = Vec::new();
+            for (at, column) in possibly_filled(tables, &text, row) {
+                if self.finds_null(&from(&name, row.get("is_partitioned")), column).await? {
+                    with_nulls.push(at);
+                }
+            }
+            compare(tables, &text, row, rows.first().map_or(0, |row| row.get(1)), entry, &with_nulls);
         }
         Ok(())
+    }
+
+    /// Whether one of the table's first rows has no value in the column.
+    async fn finds_null(&self, table: &str, column: &str) -> Result<bool> {
+        let first = format!("SELECT {} AS cell FROM {table} LIMIT {PROBED_ROWS_MAX}", quoted(column, '"'));
+        match self.query(&format!("SELECT FROM ({first}) t WHERE cell IS NULL LIMIT 1"), &[]).await {
+            Ok(rows) => Ok(!rows.is_empty()),
+            Err(error) if error.is_retriable() => Err(error),
+            // A column that cannot be read counts as filled.
+            Err(_) => Ok(false),
+        }
     }
 
     /// The tables that the publication has, and whether the user may add some. With `creates`, it exists afterwards.

@@ -123,7 +123,7 @@ impl Traces {
         }
     }
 
-    fn effects(&self, old: &Self, facts: &Row, former: &BTreeSet<u32>) -> BTreeSet<Effect> {
+    fn effects(&self, old: &Self, facts: &Row, former: &BTreeSet<u32>, with_nulls: &[usize]) -> BTreeSet<Effect> {
         let filled: Vec<bool> = facts.get("filled");
         let defaults: Vec<bool> = facts.get("defaults");
         let is_rewritten = self.is_rewritten(old);
@@ -141,7 +141,9 @@ impl Traces {
             effects.insert(match before {
                 _ if column.is_key() && !before.is_some_and(|before| before.is_key()) => Effect::ChangesKeys,
                 // A constant default fills the old rows in the catalog, and any other by a rewrite.
-                None if filled[at] || is_rewritten && defaults[at] => Effect::ChangesValues,
+                None if filled[at] || is_rewritten && defaults[at] && !with_nulls.contains(&at) => {
+                    Effect::ChangesValues
+                }
                 // A copy still has the values of the earlier column of this name.
                 None if former.contains(&column.name()) => Effect::ChangesValues,
                 None if former.contains(&0) => Effect::MayChangeValues,
@@ -172,8 +174,28 @@ impl Traces {
     }
 }
 
+/// The new columns that a rewrite may have filled, by their indexes. The catalog looks the same if a column got its
+/// default only after it was added, and the rewrite was a `VACUUM FULL`.
+pub(super) fn possibly_filled<'a>(tables: &mut Tables, name: &str, facts: &'a Row) -> BTreeMap<usize, &'a str> {
+    let old = tables.state(name).and_then(|state| Traces::from_lists(state.catalog.clone()));
+    let Some(old) = old.filter(|old| Traces::new(facts, Vec::new()).is_rewritten(old)) else { return BTreeMap::new() };
+    let names: Vec<Option<&str>> = facts.get("names");
+    let defaults: Vec<bool> = facts.get("defaults");
+    let new = (old.columns.len()..names.len()).filter(|&at| defaults[at]);
+    // The survey's query marks the names of generated columns, which always have their values.
+    new.filter_map(|at| Some((at, names[at].filter(|name| !name.ends_with(" generated"))?))).collect()
+}
+
 /// Compares a table with the last survey. `entry` is its row in the publication, or 0 if that does not name it.
-pub(super) fn compare(tables: &mut Tables, name: &str, facts: &Row, publication_version: u32, entry: u32) {
+/// `with_nulls` are those of the [`possibly_filled`] columns that some row has no value in. They give only a suspicion.
+pub(super) fn compare(
+    tables: &mut Tables,
+    name: &str,
+    facts: &Row,
+    publication_version: u32,
+    entry: u32,
+    with_nulls: &[usize],
+) {
     let Some(state) = tables.state(name) else { return };
     let new = Traces::new(facts, vec![publication_version, entry]);
     let streamed = std::mem::take(&mut state.partitions);
@@ -182,7 +204,7 @@ pub(super) fn compare(tables: &mut Tables, name: &str, facts: &Row, publication_
         return;
     };
     new.add_former_names(&old, &mut state.former);
-    let effects = new.effects(&old, facts, &state.former);
+    let effects = new.effects(&old, facts, &state.former, with_nulls);
     let is_named = entry != 0;
     let mut signs = Vec::new();
     if facts.get("is_partitioned") {
