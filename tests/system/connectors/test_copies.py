@@ -212,6 +212,25 @@ def test_a_default_sends_a_rewritten_table_again_only_if_it_has_filled_rows(clus
     assert operations(cluster, "db.defaults.later", 2) == "rr"
 
 
+def test_a_wider_key_truncates_only_if_the_copy_has_other_keys(cluster, source, target, worker):
+    """The one key that moves comes long after the first rows that differ."""
+    rows = 3000
+    keys = {"kept": "id", "swapped": f"{rows + 1} - id", "moved": f"id + id / {rows}"}
+    source.sql("CREATE SCHEMA wider")
+    for name in keys:
+        source.sql(f"CREATE TABLE wider.{name} (v int, id int PRIMARY KEY); INSERT INTO wider.{name} SELECT n, n FROM generate_series(1, {rows}) n")
+    capture(worker, source, "wider", topic_creation_default_partitions=1)
+    copy(worker, target, "wider", verify_load_percent=10)
+    for name in keys:
+        until_same(source, target, f"TABLE wider.{name}")
+    target.sql("UPDATE wider.kept SET v = 0; UPDATE wider.moved SET v = 0")
+    source.sql("; ".join(f"ALTER TABLE wider.{name} ALTER id TYPE bigint USING {key}" for name, key in keys.items()))
+    for name in keys:
+        until_same(source, target, f"TABLE wider.{name}")
+    until_settled(worker, "wider")
+    assert [name for name in keys if "t" in operations(cluster, f"db.wider.{name}", 2 * rows)] == ["moved"]
+
+
 def test_a_snapshot_goes_on_after_a_kill_beside_a_writer(cluster, source, target, worker):
     source.sql("CREATE SCHEMA big; CREATE TABLE big.counts (id int PRIMARY KEY, n int); INSERT INTO big.counts SELECT generate_series(1, 30000), 0")
     source.sql("CREATE TABLE big.log (n int); ALTER TABLE big.log REPLICA IDENTITY FULL; INSERT INTO big.log SELECT n % 9 FROM generate_series(1, 500) n")

@@ -136,12 +136,14 @@ pub struct Suspicion {
     pub is_confirmed: bool,
 }
 
-/// The result of comparing a table with its copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+/// The result of comparing a table with its copies, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// A copy that was made from the topic equals the table.
     Equal,
+    /// A copy differs, but has the table's keys. That is only looked for if the source doubts them.
+    DifferentValues,
     /// A copy differs, although it has all records of the topic.
     Different,
 }

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use kauri_client::ErrorKind;
 use tokio::{
     sync::watch,
@@ -182,6 +183,7 @@ impl Comparisons<'_> {
     /// Adds the result of one table to the outcome. The source had these `suspicions` before it was compared.
     fn take(&self, source: &str, suspicions: &Ids, report: &Report) {
         let verdict = match report.error {
+            _ if report.differs_only_in_values => Verdict::DifferentValues,
             _ if !report.differences.is_empty() => Verdict::Different,
             Some(_) => return,
             // A busy row does not count against that, because each of its changes replaces it whole.
@@ -190,11 +192,11 @@ impl Comparisons<'_> {
         self.outcome.send_modify(|outcome| {
             let different = outcome.different.entry(source.to_owned()).or_default();
             match verdict {
-                Verdict::Different => different.insert(report.table.clone()),
+                Verdict::Different | Verdict::DifferentValues => different.insert(report.table.clone()),
                 Verdict::Equal => different.remove(&report.table),
             };
             // A copy that may keep deleted rows cannot show that the topic has all deletes.
-            let is_conclusive = verdict == Verdict::Different || !report.may_have_more;
+            let is_conclusive = verdict != Verdict::Equal || !report.may_have_more;
             if let Some(ids) = suspicions.get(&report.origin).filter(|_| is_conclusive) {
                 let verdicts = outcome.verdicts.entry(source.to_owned()).or_default();
                 verdicts.insert(report.origin.clone(), ids.iter().map(|id| (*id, verdict)).collect());
@@ -243,8 +245,7 @@ struct Connectors<'a> {
 impl Connectors<'_> {
     async fn wait_for_both(&self, topic: &str, has_read: &PositionTest) -> Result<Ends> {
         let worker = &self.sink.task.worker;
-        let position = || worker.0.offsets.rows().bytes(self.source).cloned();
-        while !position().map_or(Ok(false), |position| has_read(&position))? {
+        while !self.position().map_or(Ok(false), |position| has_read(&position))? {
             sleep(CATCH_UP_POLL).await;
         }
         let admin = worker.client().admin();
@@ -271,6 +272,10 @@ impl Pipeline for Connectors<'_> {
                 .await
                 .map_err(|_| Error::retriable("its copy is behind"))?
         })
+    }
+
+    fn position(&self) -> Option<Bytes> {
+        self.sink.task.worker.0.offsets.rows().bytes(self.source).cloned()
     }
 
     fn is_shared(&self, topic: &str) -> bool {

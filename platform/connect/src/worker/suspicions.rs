@@ -37,10 +37,8 @@ pub(super) fn verdicts(source: &Task) -> Verdicts {
     for (topic, verdicts) in outcomes.filter_map(|mut it| it.verdicts.remove(&source.id.connector)).flatten() {
         let known = all.entry(topic).or_default();
         for (id, verdict) in verdicts {
-            // One equal copy shows that the topic is right. Another may have been changed by hand.
-            if known.get(&id) != Some(&Verdict::Equal) {
-                known.insert(id, verdict);
-            }
+            // The best copy shows what the topic has. Another may have been changed by hand.
+            known.entry(id).and_modify(|best| *best = verdict.min(*best)).or_insert(verdict);
         }
     }
     all

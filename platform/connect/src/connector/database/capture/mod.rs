@@ -26,6 +26,7 @@ use self::{
     options::Patterns,
     position::{Stored, Waiting},
     snapshot::Snapshots,
+    suspicions::Suspected,
     tables::State,
 };
 pub(super) use self::{
@@ -144,6 +145,12 @@ pub(super) fn has_read<L: Log>(position: &[u8], table: &str, mark: &L::Mark) -> 
         Some(state) if state.stopped.is_none() => Ok(state.snapshot.is_none() && L::includes(&stored.log, mark)),
         _ => Err(Error::retriable("its source does not capture it now")),
     }
+}
+
+/// Whether a committed position, as JSON, has the suspicion that a migration has changed the keys of the table.
+pub(super) fn doubts_keys<L: Log>(position: &[u8], table: &str) -> bool {
+    let Ok(stored) = serde_json::from_slice::<Stored<L::Position>>(position) else { return false };
+    stored.tables.get(table).is_some_and(|state| state.suspicions.values().any(Suspected::is_about_keys))
 }
 
 /// How the stream relates to the place of a table that is ahead.

@@ -23,6 +23,12 @@ pub(super) struct Suspected {
     is_confirmed: bool,
 }
 
+impl Suspected {
+    pub(super) fn is_about_keys(&self) -> bool {
+        self.remedy == Remedy::TruncateAndSnapshot
+    }
+}
+
 /// What the source does if a comparison confirms a suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -30,7 +36,7 @@ pub(in crate::connector::database) enum Remedy {
     Warn,
     /// A migration has changed values, so the rows are sent again.
     Snapshot,
-    /// It has changed keys, so a truncation comes first.
+    /// It may have changed keys, so a truncation comes first, unless a copy has the table's keys.
     TruncateAndSnapshot,
 }
 
@@ -78,7 +84,9 @@ impl Tables {
         }
         let mut remedies = Vec::new();
         state.suspicions.retain(|why, it| {
-            let is_about_it = (it.first..=it.last).contains(&id);
+            // Equal keys say nothing about a later migration, which gets its own comparison.
+            let first = if verdict == Verdict::DifferentValues && it.is_about_keys() { it.last } else { it.first };
+            let is_about_it = (first..=it.last).contains(&id);
             it.is_confirmed |= is_about_it;
             let is_mended = is_about_it && follows_migrations && it.remedy != Remedy::Warn;
             if is_mended {
@@ -87,7 +95,8 @@ impl Tables {
             !is_mended
         });
         for (why, remedy) in remedies {
-            self.migrated(name, remedy == Remedy::TruncateAndSnapshot);
+            // With equal keys, rows may still have swapped them. A snapshot alone mends that.
+            self.migrated(name, remedy == Remedy::TruncateAndSnapshot && verdict == Verdict::Different);
             // The next comparison tells whether that has helped. It cannot start a second snapshot.
             self.suspect(name, &why, Remedy::Warn);
         }

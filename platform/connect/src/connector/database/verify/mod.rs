@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use serde::Serialize;
 
 use self::pair::Pair;
@@ -44,6 +45,9 @@ pub(crate) struct Report {
     /// The rows that changed faster than they could be compared, while the sink wrote their table.
     pub(crate) changing: u64,
     pub(crate) differences: Vec<String>,
+    /// There are differences, and a second comparison has found none in the keys.
+    #[serde(skip)]
+    pub(crate) differs_only_in_values: bool,
     /// Rows that only the copy has were not looked for.
     #[serde(skip)]
     pub(crate) may_have_more: bool,
@@ -89,6 +93,9 @@ pub(crate) trait Pipeline: Sync {
     /// Waits until the source has committed a position that passes the test, and then until the sink has committed all
     /// that the topic has. Returns where that was. It fails if that takes too long.
     fn catch_up<'a>(&'a self, topic: &'a str, has_read: &'a PositionTest) -> BoxFuture<'a, Ends>;
+
+    /// The source's committed position, as JSON.
+    fn position(&self) -> Option<Bytes>;
 
     /// Whether other sources write this topic too.
     fn is_shared(&self, topic: &str) -> bool;

@@ -94,8 +94,26 @@ impl<'a, 'v, L: Log> Pair<'a, 'v, L> {
                 pair.report.differences.clear();
                 return Err(Error::retriable("its columns have changed during the comparison"));
             }
+            let position = pair.verification.background.and_then(|it| it.pipeline.position());
+            if !pair.key.is_empty() && position.is_some_and(|it| capture::doubts_keys::<L>(&it, &pair.report.table)) {
+                pair.compare_only_keys().await;
+            }
         }
         compared
+    }
+
+    /// A worker leaves a table at its first differences, which say nothing about the keys of the other rows. So this
+    /// reads both sides again, after they were selected anew.
+    async fn compare_only_keys(mut self) {
+        let columns = std::mem::take(&mut self.columns).into_iter().enumerate();
+        self.columns = columns.filter(|(at, _)| self.key.contains(at)).map(|(_, column)| column).collect();
+        self.key = (0..self.columns.len()).collect();
+        self.report.rows = 0;
+        let differences = std::mem::take(&mut self.report.differences);
+        // Keys that cannot be compared count as different.
+        let is_complete = self.compare_by_keys().await.is_ok();
+        self.report.differs_only_in_values = is_complete && self.report.differences.is_empty();
+        self.report.differences = differences;
     }
 
     async fn select_copy(&mut self) -> Result<Option<Columns>> {
