@@ -11,13 +11,13 @@ use kauri_protocol::{
         create_partitions::CreatePartitionsTopic,
         create_topics::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
         delete_topics::DeleteTopicState,
-        metadata::{MetadataRequestTopic, MetadataResponseTopic},
+        metadata::{AUTHORIZED_OPERATIONS_OMITTED, MetadataRequestTopic, MetadataResponseTopic},
     },
     wire::{Str, Uuid},
 };
 
 use super::{
-    Admin, AdminError,
+    Admin, AdminError, Operation,
     call::{Call, Failure, check, only, to_result},
     dispatcher::Route,
 };
@@ -257,6 +257,31 @@ impl Admin {
     ) -> Result<TopicResults<TopicDescription>> {
         let names = names.into_iter().map(Str::from).collect();
         self.find_topics(&names, false, 1).await
+    }
+
+    /// Those of these topics on which the ACLs refuse this client the operation (KIP-430). It needs no right.
+    ///
+    /// A topic that is missing, or whose broker does not report operations, counts only if it may not be described.
+    ///
+    /// # Errors
+    /// The [common errors](Admin#errors).
+    pub async fn denied_topics(&self, operation: Operation, names: &[&str]) -> Result<BTreeSet<Str>> {
+        let topic = |name: &&str| MetadataRequestTopic { name: Some((*name).into()), ..Default::default() };
+        let request = MetadataRequest {
+            topics: Some(names.iter().map(topic).collect()),
+            allow_auto_topic_creation: false,
+            include_topic_authorized_operations: true,
+            ..Default::default()
+        };
+        let is_denied = |topic: &MetadataResponseTopic| match (topic.error_code, topic.topic_authorized_operations) {
+            (ErrorCode::TopicAuthorizationFailed, _) => true,
+            (_, AUTHORIZED_OPERATIONS_OMITTED) => false,
+            (error, allowed) => error.is_ok() && allowed & (1 << operation as u8) == 0,
+        };
+        self.call(Route::Any, request, |response| {
+            Ok(response.topics.into_iter().filter(is_denied).filter_map(|topic| topic.name).collect())
+        })
+        .await
     }
 
     /// As [`Admin::describe_topics`], but retries missing topics for about a second, because a broker may lag behind

@@ -1,15 +1,16 @@
 """A table whose records cannot be sent waits alone, and loses nothing. Validation finds what would make it wait."""
 
 import json
+import re
 import signal
 import threading
 
 import pytest
 
-from harness import until
+from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.servers import MySql, Postgres, Registry
-from tables import PLAIN, assert_refused, request_snapshot, until_failed, until_healthy, until_noted
+from tables import PLAIN, assert_refused, request_snapshot, until_equal, until_failed, until_healthy, until_noted
 from workers import Topics, Worker, documented, guide, messages
 
 
@@ -103,6 +104,60 @@ def test_a_held_table_whose_log_is_purged_stops_alone(cluster, worker):
         request_snapshot(worker, "purged", **{"snapshot.request.tables": "shop.big", "snapshot.request.truncate": "false"})
         assert ids(cluster, "store.shop.big", 1) == [1]
         worker.rest("DELETE", "/connectors/purged")
+
+
+def test_an_acl_holds_only_the_table_of_its_topic(database):
+    """The rows are read through a copy whose sink only inserts, so it shows gaps, repeats and their order."""
+    tables = ["free", "hidden", "unwritable", "revoked", "vanished"]
+    rules = {"hidden": "all", "unwritable": "write", "revoked": "write", "vanished": "all"}
+
+    def acl(verb, table):
+        cluster.kauri(f"acl {verb} connect --operation {rules[table]} --topic shop.acl.{table}")
+
+    def insert(id):
+        database.sql("; ".join(f"INSERT INTO acl.{table} VALUES ({id})" for table in tables))
+
+    def until_copied(table, expected):
+        until_equal(f"{table} is copied", lambda: expected, lambda: [id for (id,) in database.sql(f"SELECT id FROM acl_copy.{table} ORDER BY n")])
+
+    database.sql("CREATE SCHEMA acl; CREATE SCHEMA acl_copy")
+    for table in tables:
+        database.sql(f"CREATE TABLE acl.{table} (id int PRIMARY KEY); CREATE TABLE acl_copy.{table} (id int, n serial)")
+    with Kauri(1, is_secure=True) as cluster:
+
+        def logged_in(user):
+            cluster.add_user(user)
+            for resource in "topic", "group", "transactional-id":
+                cluster.kauri(f"acl allow {user} --operation all --{resource} *")
+            worker = Worker(cluster, "distributed", "--group", user)
+            worker.environment |= {"KAURI_SDK_CA": str(cluster.ca), "KAURI_SDK_USER": user, "KAURI_SDK_PASSWORD": PASSWORD}
+            return worker
+
+        with logged_in("connect") as worker, logged_in("reader") as reader:
+            reader.create("copy", documented("copy", url=database.url, topics="", topics_regex=r"shop\..*", table="acl_copy.${table}", insert_mode="insert"))
+            acl("deny", "hidden")
+            acl("deny", "unwritable")
+            worker.create("acl", documented("shop", url=database.url, tables=r"acl\..*", snapshot_mode="no_data", topic_creation_default_partitions=1))
+            until("the stream", lambda: worker.has_read_snapshots("acl"))
+            insert(1)
+            until_copied("vanished", [1])
+            acl("deny", "revoked")
+            acl("deny", "vanished")
+            insert(2)
+            for table in rules:
+                until_failed(worker, "acl", f"acl.{table} waits, because the worker's user may not write shop.acl.{table}")
+            # This restarts the task, and rewrites the history of each table.
+            worker.rest("PATCH", "/connectors/acl/config", {"warnings.clear": "once"})
+            until("the new task commits", lambda: "once" in str(worker.rest("GET", "/connectors/acl/offsets")))
+            insert(3)
+            until_copied("free", [1, 2, 3])
+            for table in rules:
+                acl("remove --deny", table)
+            until_healthy(worker, "acl")
+            insert(4)
+            for table in tables:
+                until_copied(table, [1, 2, 3, 4])
+            assert not re.findall("(?:WARN|ERROR) .*transaction was aborted.*", worker.log()), "the whole task has failed"
 
 
 def test_a_renamed_table_goes_on_after_another_has_caught_up(cluster, database, worker):

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::{ErrorKind, NewRecord, Start, Transaction};
+use kauri_client::{ErrorKind, NewRecord, Start, Transaction, admin::Operation};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -50,6 +50,8 @@ pub(super) struct Histories<'a> {
     /// By the name of the row, with the topic that the table's records get now.
     tables: BTreeMap<String, (Arc<str>, History)>,
     origins: BTreeSet<String>,
+    /// By a topic that the worker may not describe: the rows that begin with its first record.
+    deferred: BTreeMap<String, BTreeSet<String>>,
     /// The rows are up to date with the configuration.
     has_followed: bool,
     cleared: Option<String>,
@@ -85,6 +87,7 @@ impl<'a> Histories<'a> {
             sender,
             tables: tables.collect(),
             origins,
+            deferred: BTreeMap::new(),
             has_followed: false,
             cleared,
             topic_ids: BTreeMap::new(),
@@ -116,8 +119,10 @@ impl<'a> Histories<'a> {
         self.tables.retain(|row, _| origins.contains(origin_of(row)));
         for (row, (topic, history)) in &mut self.tables {
             if self.cleared.is_some() && history.cleared != self.cleared {
-                history.topic = topic.to_string();
-                history.topic_id = topic_id(self.task, topic).await?;
+                if !is_hidden(self.task, topic).await? {
+                    history.topic = topic.to_string();
+                    history.topic_id = topic_id(self.task, topic).await?;
+                }
                 history.warning = None;
                 history.cleared = self.cleared.clone();
                 store(self.task, transaction, row, history).await?;
@@ -125,13 +130,13 @@ impl<'a> Histories<'a> {
         }
         for origin in &origins {
             if let Some(topic) = transforms.destination(origin) {
-                self.begin(transaction, origin, &topic).await?;
+                self.begin_or_defer(transaction, origin, &topic).await?;
             } else if !self.origins.contains(origin) {
                 // The topics of a predecessor may get no record for a long time.
                 for (_, _, History { topic, .. }) in
                     committed(&self.task.worker).iter().filter(|(_, row, _)| origin_of(row) == origin)
                 {
-                    self.begin(transaction, &format!("{origin}/{topic}"), topic).await?;
+                    self.begin_or_defer(transaction, &format!("{origin}/{topic}"), topic).await?;
                 }
             }
         }
@@ -178,12 +183,24 @@ impl<'a> Histories<'a> {
         origin: &'b str,
         topic: &str,
     ) -> Result<Cow<'b, str>> {
+        for row in self.deferred.remove(topic).into_iter().flatten() {
+            self.begin(transaction, &row, topic).await?;
+        }
         if self.tables.contains_key(origin) || !self.origins.contains(origin) {
             return Ok(origin.into());
         }
         let row = format!("{origin}/{topic}");
         self.begin(transaction, &row, topic).await?;
         Ok(row.into())
+    }
+
+    /// A topic that the ACLs hide must not fail the transaction, which also has the records of other tables.
+    async fn begin_or_defer(&mut self, transaction: &mut Transaction<'_>, row: &str, topic: &str) -> Result<()> {
+        if !self.tables.contains_key(row) && is_hidden(self.task, topic).await? {
+            self.deferred.entry(topic.to_owned()).or_default().insert(row.to_owned());
+            return Ok(());
+        }
+        self.begin(transaction, row, topic).await
     }
 
     /// Begins a history unless there is one. Nothing tells where an earlier producer of the topic has stopped.
@@ -373,6 +390,11 @@ async fn store(task: &Task, transaction: &mut Transaction<'_>, row: &str, histor
     let (key, json) = super::table::row(format!("histories/{}/{row}", task.id.connector), history);
     let record = NewRecord::new(json).key(key).partition(0);
     transaction.send(&task.worker.topic("offsets"), record).await.map(drop).map_err(cluster_error)
+}
+
+async fn is_hidden(task: &Task, topic: &str) -> Result<bool> {
+    let denied = task.worker.client().admin().denied_topics(Operation::Describe, &[topic]).await;
+    Ok(!denied.map_err(cluster_error)?.is_empty())
 }
 
 async fn topic_id(task: &Task, topic: &str) -> Result<Option<String>> {

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use kauri_client::{NewRecord, NewTopic, Transaction, is_topic_name_character};
+use kauri_client::{NewRecord, NewTopic, Transaction, admin::Operation, is_topic_name_character};
 
 use super::{RECORD_BYTES_MAX, Task, cluster_error, ensure_topic, histories::Histories, keys::Keys, task::printable};
 use crate::{
@@ -52,7 +52,7 @@ struct Encoded {
 enum Obstacle {
     /// The record is at fault, and may become a dead letter.
     Record(String),
-    /// Its topic cannot be created, or the registry does not take its schema.
+    /// Its topic cannot be created or written, or the registry does not take its schema.
     Topic(Error),
 }
 
@@ -160,6 +160,13 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Whether the ACLs now refuse a topic that this output has used. A new output refuses only that topic's records.
+    pub(super) async fn has_lost_right(&mut self) -> bool {
+        let topics = Vec::from_iter(self.topics.keys().map(|name| &**name));
+        let denied = self.task.worker.client().admin().denied_topics(Operation::Write, &topics).await;
+        denied.is_ok_and(|denied| !denied.is_empty())
+    }
+
     async fn send_dead_letter(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -260,6 +267,12 @@ impl<'a> Output<'a> {
 
     /// Creates the topic if it is missing.
     async fn open(&mut self, name: &Arc<str>) -> Result<()> {
+        // A broker's refusal would abort the records of all tables, with an error that names no topic.
+        let denied = self.task.worker.client().admin().denied_topics(Operation::Write, &[name]).await;
+        if !denied.map_err(cluster_error)?.is_empty() {
+            let advice = format!("run `kauri acl allow USER --produce {name}`, or remove the rule that denies it");
+            return Err(Error::fatal(format!("the worker's user may not write {name}: {advice}")));
+        }
         let settings = &self.config.settings;
         let mut new = NewTopic::new(name);
         let default = |key: &str| settings.optional(&format!("topic.creation.default.{key}"));

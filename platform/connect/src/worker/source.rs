@@ -89,8 +89,14 @@ impl<'a, S: Source> Running<'a, S> {
             };
             if records.is_empty() && self.stored.as_deref() == Some(&to_json(&position)?) {
                 tokio::task::yield_now().await;
-            } else if let Some(refusal) = self.transact(records, position).await? {
-                return self.hold(refusal).await;
+                continue;
+            }
+            match self.transact(records, position).await {
+                Ok(None) => {}
+                Ok(Some(refusal)) => return self.hold(refusal).await,
+                // The next attempt begins at the committed position, and holds the table of that topic.
+                Err(error) if !error.is_retriable() && self.output.has_lost_right().await => return Ok(()),
+                Err(error) => return Err(error),
             }
         }
     }
