@@ -1,14 +1,14 @@
 //! Runs the transforms and converters of a configuration on records with the real schemas, before it is accepted.
 //!
 //! Invariant: a trial changes nothing, also not in the registry. It refuses a table only if all its samples fail, so
-//! one odd value refuses nothing.
+//! one invented value refuses nothing, or if a new connector would stop at a real row.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::{
-    Data, Error, Record, Result, Sample,
+    Data, Error, Record, Rejected, Result, Sample,
     config::{CHECK_TIMEOUT, Checked},
     data::{Budget, Converter},
     worker::{guarded, topic_filter},
@@ -79,9 +79,17 @@ pub(crate) async fn try_source(source: &mut Checked, age: Age) -> Result<()> {
 pub(crate) async fn try_sink(sink: &mut Checked, source: &mut Checked, age: Age) -> Result<()> {
     let settings = sink.settings.clone();
     let is_read = topic_filter(&settings)?;
-    let mut outcomes = Outcomes::default();
+    // Each sample has a range of the results. The offset of a received record is the index of its result.
+    let mut ranges = Vec::new();
+    let mut results = Vec::new();
+    let mut received = Vec::new();
     for sample in samples(source, OTHER_SOURCE_TIMEOUT).await {
-        let Sample::Inserts(records) = sample else { continue };
+        let records = match sample {
+            Sample::Inserts(records) => records,
+            // It is a real row, so the sink would stop at it.
+            Sample::SnapshotRow(record) if age == Age::New && sink.dead_letters().is_none() => vec![record],
+            Sample::SnapshotRow(_) | Sample::Omission(_) => continue,
+        };
         let sent =
             records.into_iter().filter_map(|it| source.transforms.apply(it, None, &mut Budget::default()).ok()?);
         // A value without a schema has come out of a column, so a sample says nothing about its fields.
@@ -89,17 +97,35 @@ pub(crate) async fn try_sink(sink: &mut Checked, source: &mut Checked, age: Age)
             sent.filter(|it| is_read(&it.topic) && it.value.schema.as_ref().is_some_and(|it| !it.fields().is_empty())),
         );
         let Some(topic) = read.first().map(|record| record.topic.clone()) else { continue };
-        let receive = |record: Record| {
-            let key =
-                carry(record.key, &mut source.keys, &mut sink.keys).map_err(|why| format!("key.converter: {why}"))?;
-            let value = carry(record.value, &mut source.values, &mut sink.values)
-                .map_err(|why| format!("value.converter: {why}"))?;
-            let record = Record { key, value, offset: 0, timestamp: Some(0), ..record };
-            sink.transforms.apply(record, Some(0), &mut Budget::default()).map(drop)
-        };
-        outcomes.add(&topic, read.into_iter().map(receive).collect());
+        ranges.push((topic, results.len()..results.len() + read.len()));
+        for record in read {
+            let record = Record { offset: results.len() as i64, timestamp: Some(0), ..record };
+            results.push(receive(sink, source, record).map(|record| received.extend(record)));
+        }
+    }
+    // If a value chooses the topic, a sample may go to a table that no real record goes to.
+    let is_routed_by_value = source.transforms.splits_topics() || sink.transforms.splits_topics();
+    // A sink that has run must start again while its table waits for a column.
+    if age == Age::New && !is_routed_by_value && !received.is_empty() {
+        // As with samples, a system that is too slow refuses nothing.
+        let checked = timeout(CHECK_TIMEOUT, (sink.plugin.check_samples)(&settings, &received)).await;
+        for Rejected { offset, reason, .. } in checked.unwrap_or(Ok(Vec::new()))? {
+            results[offset as usize] = Err(reason);
+        }
+    }
+    let mut outcomes = Outcomes::default();
+    for (topic, range) in ranges {
+        outcomes.add(&topic, results[range].to_vec());
     }
     outcomes.verdict(age)
+}
+
+/// What a sink is given of a record that the source has sent. `None` if a transform drops it.
+fn receive(sink: &mut Checked, source: &mut Checked, record: Record) -> Result<Option<Record>, String> {
+    let key = carry(record.key, &mut source.keys, &mut sink.keys).map_err(|why| format!("key.converter: {why}"))?;
+    let value =
+        carry(record.value, &mut source.values, &mut sink.values).map_err(|why| format!("value.converter: {why}"))?;
+    sink.transforms.apply(Record { key, value, ..record }, Some(0), &mut Budget::default())
 }
 
 /// There are none if the other system does not provide them in time. The source's own check reports its errors.

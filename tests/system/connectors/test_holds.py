@@ -223,6 +223,28 @@ def test_an_invented_key_does_not_refuse_an_empty_table(database, worker):
     assert "day cannot be converted" in worker.check(days=config)
 
 
+def test_a_sink_is_checked_against_a_real_row_and_its_table(database, worker):
+    def check(source={}, **sink):
+        return worker.check(
+            words=documented("shop", url=database.url, tables="public.words", **source),
+            copy=documented("copy", url=database.url, topics="shop.public.words", **sink),
+        )
+
+    database.sql("CREATE TABLE words (id int PRIMARY KEY, word text); INSERT INTO words VALUES (1, '7')")
+    cast = {"transforms": "row,n", "transforms_row_type": "ExtractNewRecordState", "transforms_n_type": "Cast$Value", "transforms_n_spec": "word:int32"}
+    assert check(**cast) == ""
+    database.sql("UPDATE words SET word = 'seven'")
+    assert "word cannot be converted" in check(**cast)
+    assert check(**cast, errors_tolerance="all", errors_deadletterqueue_topic_name="dead") == ""
+
+    database.sql("CREATE TABLE narrow (id int PRIMARY KEY); CREATE TABLE wide (LIKE words INCLUDING ALL)")
+    assert "absent cannot be created: the value has no schema" in check(PLAIN, table="absent", **PLAIN)
+    assert check(PLAIN, table="wide", **PLAIN) == ""
+    assert check(table="narrow") == ""
+    assert "there is no column word: run" in check(table="narrow", auto_evolve="false")
+    assert "there is no column word: add it" in check(PLAIN, table="narrow", **PLAIN)
+
+
 def test_a_part_of_a_key_is_not_taken_for_the_key(cluster, database, worker):
     database.sql("CREATE TABLE pairs (site int, mail text, PRIMARY KEY (site, mail)); CREATE PUBLICATION half FOR TABLE pairs (site)")
     config = documented("shop", url=database.url, tables="public.pairs", publication_name="half")

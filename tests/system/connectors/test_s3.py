@@ -7,8 +7,8 @@ import decimal
 import pytest
 
 from harness import until
-from harness.servers import Minio
-from tables import assert_refused, restart_without_offsets, until_failed, until_warned
+from harness.servers import Minio, Postgres
+from tables import PLAIN, assert_refused, restart_without_offsets, until_failed, until_warned
 from workers import Topics, Worker, documented, metric, send, stored
 
 pytestmark = pytest.mark.full
@@ -114,6 +114,18 @@ def test_mistakes_are_named_before_anything_starts(cluster, store, worker):
     assert_refused(worker, sink(store, "t", secret_access_key="${env:CONNECT_WRONG}"), "secret.access.key")
     assert_refused(worker, sink(store, "t", access_key_id="nobody"), "access.key.id")
     assert_refused(worker, sink(store, "t", url="s3://absent/x"), "bucket does not exist")
+
+
+def test_parquet_is_refused_for_a_source_without_schemas(store, worker):
+    def check(format, **converters):
+        lake = documented("lake", endpoint=store.url, topics="shop.public.orders", format=format, **converters)
+        return worker.check(shop=documented("shop", url=database.url, **converters), lake=lake)
+
+    with Postgres() as database:
+        database.sql("CREATE TABLE orders (id int PRIMARY KEY)")
+        assert check("parquet") == ""
+        assert check("json", **PLAIN) == ""
+        assert "Parquet needs a value with a schema" in check("parquet", **PLAIN)
 
 
 def test_a_store_that_was_replaced_is_noticed(cluster, store, worker):

@@ -6,7 +6,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 
 use super::{Class, Role, Sample, Sink, Source, TableReader};
 use crate::{
-    Config, Error, Result, Setting, Settings,
+    Config, Error, Record, Rejected, Result, Setting, Settings,
     config::{self, Checked},
     java,
     worker::{self, Task},
@@ -28,6 +28,7 @@ impl Connectors {
             reset: |settings| S::reset(settings).boxed(),
             resource: S::resource,
             samples: |settings| S::samples(settings).boxed(),
+            check_samples: |_, _| async { Ok(Vec::new()) }.boxed(),
             uses_topic: true,
             role: |_| Role::Archive,
             reader: |_, _| {
@@ -46,6 +47,7 @@ impl Connectors {
             reset: |settings| S::reset(settings).boxed(),
             resource: |_| None,
             samples: |_| async { Ok(Vec::new()) }.boxed(),
+            check_samples: |settings, records| S::check_samples(settings, records).boxed(),
             uses_topic: S::USES_TOPIC,
             role: S::role,
             reader: |settings, source| S::reader(settings, source).boxed(),
@@ -90,6 +92,7 @@ pub(crate) struct Plugin {
     pub(crate) reset: fn(&Settings) -> BoxFuture<'_, Result<()>>,
     pub(crate) resource: fn(&Settings) -> Option<String>,
     pub(crate) samples: fn(&Settings) -> BoxFuture<'_, Result<Vec<Sample>>>,
+    pub(crate) check_samples: for<'a> fn(&'a Settings, &'a [Record]) -> super::BoxFuture<'a, Vec<Rejected>>,
     pub(crate) uses_topic: bool,
     pub(crate) role: fn(&Settings) -> Role,
     #[cfg_attr(not(any(feature = "postgres", feature = "mysql")), expect(dead_code))]

@@ -40,6 +40,15 @@ pub trait Sink: Sized + Send + 'static {
         async { Ok(()) }
     }
 
+    /// Names the records that [`Sink::write`] would surely reject. It changes nothing. Validation calls it for a new
+    /// connector, with [samples](crate::Source::samples) of several topics after the transforms.
+    ///
+    /// # Errors
+    /// As [`Sink::check`].
+    fn check_samples(_settings: &Settings, _records: &[Record]) -> impl Future<Output = Result<Vec<Rejected>>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
     /// Connects. Each task opens one sink for all its partitions.
     ///
     /// # Errors

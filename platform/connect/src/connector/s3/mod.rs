@@ -15,7 +15,9 @@ use object_store::{
 };
 use serde::Serialize;
 
-use crate::{Class, Error, Partition, Record, Result, Review, Setting, Settings, Sink, Value, Written, calendar};
+use crate::{
+    Class, Error, Partition, Record, Rejected, Result, Review, Setting, Settings, Sink, Value, Written, calendar,
+};
 
 const DAY_MILLIS: i64 = 86_400_000;
 /// An empty object that shows whether the store refuses to replace objects. Query engines skip names with `_`.
@@ -90,6 +92,17 @@ impl Sink for S3Sink {
             text if text.contains("SignatureDoesNotMatch") => Err(Error::setting("secret.access.key", "it is wrong")),
             _ => Err(failure(error)),
         }
+    }
+
+    async fn check_samples(settings: &Settings, records: &[Record]) -> Result<Vec<Rejected>> {
+        if settings.text("format") != "parquet" {
+            return Ok(Vec::new());
+        }
+        let rejection = |record| {
+            let reason = parquet::encode(0, std::slice::from_ref(record), &mut parquet::Schemas::default()).err()?;
+            Some(Rejected::new(record, reason))
+        };
+        Ok(records.iter().filter_map(rejection).collect())
     }
 
     async fn open(settings: &Settings) -> Result<Self> {

@@ -21,7 +21,9 @@ use self::{
     writer::{TABLE_TIMEOUT, Writer},
 };
 use super::{PASSWORD, SSL_MODE, STATEMENT_TIMEOUT, Server, TLS_CA, within};
-use crate::{Class, Error, Health, Partition, Record, Result, Role, Setting, Settings, Sink, TableReader, Written};
+use crate::{
+    Class, Error, Health, Partition, Record, Rejected, Result, Role, Setting, Settings, Sink, TableReader, Written,
+};
 
 /// How many prepared statements a connection keeps.
 pub(super) const STATEMENTS_MAX: usize = 64;
@@ -201,6 +203,11 @@ impl Sink for SqlSink {
     async fn check(settings: &Settings) -> Result<()> {
         let mut sink = Self::connect(settings).await?;
         with_writer!(sink, writer => within(STATEMENT_TIMEOUT, "the database", writer.check()).await)
+    }
+
+    async fn check_samples(settings: &Settings, records: &[Record]) -> Result<Vec<Rejected>> {
+        let mut sink = Self::connect(settings).await?;
+        with_writer!(sink, writer => writer.check_samples(records).await)
     }
 
     async fn open(settings: &Settings) -> Result<Self> {

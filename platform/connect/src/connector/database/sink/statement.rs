@@ -422,20 +422,7 @@ impl Target {
         let mut cells: Vec<(usize, Parameter)> = Vec::with_capacity(fields.len());
         for (name, value) in fields {
             let schema = schema.and_then(|schema| schema.field(name)).map(|schema| &**schema);
-            let folded = || {
-                self.columns
-                    .iter()
-                    .position(|column| column.name.eq_ignore_ascii_case(name) && row.field(&column.name).is_none())
-            };
-            let Some(at) = self.columns.iter().position(|column| column.name == **name).or_else(folded) else {
-                let kind = schema.map(|schema| D::type_name(&ColumnType::of(schema), false));
-                let cure =
-                    kind.map(|kind| format!("ALTER TABLE {} ADD COLUMN {} {kind}", self.name, quoted(name, D::QUOTE)));
-                return Err(Misfit {
-                    reason: format!("there is no column {name}{}", if cure.is_none() { ": add it" } else { "" }),
-                    cure,
-                });
-            };
+            let at = self.column_of::<D>(row, name)?;
             if cells.iter().any(|(other, _)| *other == at) {
                 return Err(format!("the value has the field {name} twice").into());
             } else if !self.key.contains(&at) && !self.columns[at].is_generated && !row.is_unavailable(value) {
@@ -443,6 +430,30 @@ impl Target {
             }
         }
         Ok(cells)
+    }
+
+    /// The first field of the record's row that the table has no column for.
+    pub(super) fn missing_column<D: Database>(&self, record: &Record) -> Option<Misfit> {
+        let Change::Upsert { row, .. } = self.change(record) else { return None };
+        let Value::Struct(fields) = row.value else { return None };
+        fields.iter().find_map(|(name, _)| self.column_of::<D>(row, name).err())
+    }
+
+    /// The index of the column for a field of the row.
+    fn column_of<D: Database>(&self, row: Row<'_>, name: &str) -> Result<usize, Misfit> {
+        let folded = || {
+            self.columns
+                .iter()
+                .position(|column| column.name.eq_ignore_ascii_case(name) && row.field(&column.name).is_none())
+        };
+        self.columns.iter().position(|column| column.name == name).or_else(folded).ok_or_else(|| {
+            let schema = row.schema.and_then(|schema| schema.field(name));
+            let kind = schema.map(|schema| D::type_name(&ColumnType::of(schema), false));
+            let cure =
+                kind.map(|kind| format!("ALTER TABLE {} ADD COLUMN {} {kind}", self.name, quoted(name, D::QUOTE)));
+            let advice = if cure.is_none() { ": add it" } else { "" };
+            Misfit { reason: format!("there is no column {name}{advice}"), cure }
+        })
     }
 
     fn key_cell<D: Database>(

@@ -16,7 +16,7 @@ use super::{
     statement::{Misfit, Rules, Target, quoted_table},
 };
 use crate::{
-    Change, Continuation, Error, Health, Partition, Record, Result, Settings, Written,
+    Change, Continuation, Error, Health, Partition, Record, Rejected, Result, Settings, Written,
     connector::database::{STATEMENT_TIMEOUT, Server, quoted, within},
 };
 
@@ -117,6 +117,31 @@ impl<D: Database> Writer<D> {
             }
         }
         Ok(())
+    }
+
+    /// Looks only at the fields of the records, because their values may be invented.
+    pub(super) async fn check_samples(&mut self, records: &[Record]) -> Result<Vec<Rejected>> {
+        let mut rejected = Vec::new();
+        for records in records.chunk_by(|one, next| one.topic == next.topic) {
+            let table = table_of(&self.settings, &records[0].topic);
+            let target = self.describe(&table).await?;
+            let reason = |record| match &target {
+                Some(target) => match target.missing_column::<D>(record)? {
+                    Misfit { reason, cure: None } => Some(format!("{table}: {reason}")),
+                    _ if self.settings.boolean("auto.evolve") => None,
+                    Misfit { reason, cure: Some(sql) } => Some(format!("{table}: {}", with_cure(&reason, &sql))),
+                },
+                None if self.settings.boolean("auto.create") => self
+                    .rules
+                    .creation::<D>(&table, record)
+                    .err()
+                    .map(|why| format!("{table} cannot be created: {why}")),
+                // The user may create it before its first record.
+                None => None,
+            };
+            rejected.extend(records.iter().filter_map(|record| Some(Rejected::new(record, reason(record)?))));
+        }
+        Ok(rejected)
     }
 
     async fn set_foreign_keys(&mut self) -> Result<()> {
@@ -436,9 +461,7 @@ impl<D: Database> Writer<D> {
             } else {
                 let reason = match misfit.cure {
                     None => misfit.reason,
-                    Some(sql) if !self.settings.boolean("auto.evolve") => {
-                        format!("{}: run `{sql}`, or set auto.evolve=true", misfit.reason)
-                    }
+                    Some(sql) if !self.settings.boolean("auto.evolve") => with_cure(&misfit.reason, &sql),
                     // It may have failed only because another task was faster.
                     Some(sql) => match altered.remove(&sql) {
                         Some(Err(error)) => return Err(Error::fatal(format!("`{sql}` has failed: {error}"))),
@@ -588,6 +611,10 @@ impl<D: Database> Writer<D> {
 /// Other producers have no such header. Neither has a tombstone, which adds no row.
 fn sender_of(record: &Record) -> Option<&str> {
     record.sender().or((!record.value.value.is_null()).then_some("unknown"))
+}
+
+fn with_cure(reason: &str, sql: &str) -> String {
+    format!("{reason}: run `{sql}`, or set auto.evolve=true")
 }
 
 fn reject_truncation(record: &Record, why: &str) -> Written {
