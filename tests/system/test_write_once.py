@@ -1,10 +1,12 @@
-"""Batches that stay in the WAL, on real processes at default settings: crashes, damage, and a full disk."""
+"""Batches that stay in the WAL, on real processes: crashes, power cuts, damage, and a full disk."""
 
 import concurrent.futures
+import contextlib
 import os
 import pathlib
 import random
 import re
+import shutil
 import threading
 import time
 
@@ -12,7 +14,7 @@ import confluent_kafka
 
 from harness import until
 from harness.clusters import Kauri
-from harness.programs import passed, run
+from harness.programs import Program, passed, run
 from harness.volumes import clusters_in, volume
 
 PARTITIONS = 3
@@ -104,6 +106,43 @@ def test_records_survive_crashes_and_damage_to_a_kept_file():
 
         cluster.kauri("topic delete orders")
         until("the kept files are gone", lambda: not any(metric(cluster, index, "kauri_wal_kept_bytes") for index in range(3)))
+
+
+def test_a_single_node_keeps_its_records_over_power_cuts(tmp_path):
+    """No peer can hide a loss. Frequent checkpoints release WAL files, so that segments depend on kept ones."""
+    powerfs = os.environ["KAURI_POWERFS"]
+    control = ["--control", tmp_path / "socket"]
+    mounted = tmp_path / "mounted"
+    mounted.mkdir()
+    (tmp_path / "backing").mkdir()
+    file_system = Program(powerfs, "mount", tmp_path / "backing", mounted, *control)
+    file_system.until("its mount", mounted.is_mount, 30)
+
+    def replace_directory():
+        shutil.rmtree(data(cluster, 0))
+        data(cluster, 0).symlink_to(mounted)
+
+    def list_bytes():
+        return sum(path.stat().st_size for path in mounted.glob("groups/*/*.ref"))
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(run, "umount", "--lazy", mounted)
+        cluster = stack.enter_context(Kauri(1, checkpoint_interval_ms=1000))
+        cluster.crash(meanwhile=replace_directory)
+        cluster.kauri(f"topic create orders --partitions {PARTITIONS}")
+        stop = threading.Event()
+        writer = stack.enter_context(concurrent.futures.ThreadPoolExecutor()).submit(write, cluster, ["orders"], lambda _: stop.is_set())
+        stack.callback(stop.set)
+        for seed, keep in enumerate(["nothing", "prefix", "torn"] * 4):
+            wanted = list_bytes() + (1 << 20)
+            until("more lists", lambda: list_bytes() > wanted)
+            run(powerfs, "off", *control, "--keep", keep, "--seed", seed)
+            cluster.crash(meanwhile=lambda: run(powerfs, "on", *control))
+        stop.set()
+        acknowledged = writer.result()
+        until("files are kept", lambda: metric(cluster, 0, "kauri_wal_kept_bytes") > 0)
+        assert read(cluster, "orders") == acknowledged
+        passed(f"{len(acknowledged) * VALUE_BYTES >> 20} MiB are intact after twelve power cuts")
 
 
 def test_a_compacted_topic_stays_out_of_kept_files():

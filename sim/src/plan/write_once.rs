@@ -2,8 +2,8 @@
 
 use kauri_core::coverage::{CoveragePoint, Limit};
 
-use super::Plan;
-use crate::rng::Rng;
+use super::{Focus, Plan};
+use crate::{rng::Rng, time::Span};
 
 /// They are small together or not at all.
 const LIMITS: [Limit; 3] = [Limit::SegmentStripe, Limit::LongRun, Limit::WalLoad];
@@ -22,6 +22,21 @@ impl Plan {
         if !self.configuration.calm {
             use CoveragePoint::*;
             self.aim_at(&[FlushRefers, ReferencesCut, ChunksCopied, KeptFileFreed], &mut rng);
+            if matches!(self.focus, Some(Focus::Storage | Focus::Repair | Focus::Compaction | Focus::Moves)) {
+                self.hasten_wal();
+            }
+        }
+    }
+
+    /// A file is kept only after it has filled, and after two checkpoints. Most plans are too quiet for that.
+    fn hasten_wal(&mut self) {
+        let configuration = &mut self.configuration;
+        let files = configuration.wal_budget_bytes / configuration.wal_file_bytes;
+        configuration.wal_file_bytes = configuration.wal_file_bytes.min(256 << 10);
+        configuration.wal_budget_bytes = files * configuration.wal_file_bytes;
+        configuration.checkpoint_interval = configuration.checkpoint_interval.min(Span::seconds(2));
+        if let Some(producer) = self.workload.producers.first_mut() {
+            producer.value_bytes = producer.value_bytes.max(4000);
         }
     }
 

@@ -17,7 +17,7 @@ const SEEDS_VARIABLE: &str = "KAURI_SIM_SEEDS";
 /// Would make such a test use another `kauri-sim` than the one with the mutants.
 const PROGRAM_VARIABLE: &str = "KAURI_SIM_PROGRAM";
 
-/// An integration test. It has no path, so that its files can move.
+/// An integration test, or a unit test if its name starts with `tests::`. It has no path, so that its files can move.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::command) struct TestName {
     pub(super) package: String,
@@ -35,7 +35,7 @@ pub(in crate::command) struct Test {
 }
 
 impl Test {
-    /// Builds the package's integration tests in the copy. Fails unless exactly one of them has the name.
+    /// Builds the package's tests in the copy. Fails unless exactly one of them has the name.
     pub(in crate::command) fn build(
         name: &TestName,
         copy: &SourceCopy,
@@ -43,7 +43,8 @@ impl Test {
         work: &Path,
     ) -> Result<Self, Failed> {
         // Unlike `--tests`, the pattern also selects programs with `test = false`.
-        let arguments = ["--package", &name.package, "--test=*"];
+        let targets = if name.function.starts_with("tests::") { "--tests" } else { "--test=*" };
+        let arguments = ["--package", &name.package, targets];
         let artifacts = copy.cargo_build(&arguments, mutants, work)?.map_err(|error| error.report())?;
         // Simulated services run their world in the `kauri-sim` of the same build directory.
         if artifacts.contains("kauri_sim_services") {

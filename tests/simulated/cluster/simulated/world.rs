@@ -203,7 +203,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. } => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
-            Input::DiskSpace(_) | Input::JobDone { .. } | Input::Store { .. } => {}
+            Input::DiskSpace(_) | Input::ShardLoad(_) | Input::JobDone { .. } | Input::Store { .. } => {}
         }
         Urgency::Now
     }

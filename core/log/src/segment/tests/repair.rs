@@ -125,7 +125,7 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
     for ((file, before), (_, after)) in before.iter().zip(&after) {
         let FileName::Segment { base, kind, .. } = *file else { panic!("expected a segment file") };
         match kind {
-            SegmentFile::Log => assert!(before == after, "{} is restored", file.path()),
+            SegmentFile::Log | SegmentFile::References => assert!(before == after, "{} is restored", file.path()),
             // Compare decoded entries, because the encoding also records which were written together.
             SegmentFile::Checksums => assert_eq!(
                 checksums::decode(GROUP, base, after),
