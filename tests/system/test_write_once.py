@@ -109,7 +109,7 @@ def test_records_survive_crashes_and_damage_to_a_kept_file():
 
 
 def test_a_single_node_keeps_its_records_over_power_cuts(tmp_path):
-    """No peer can hide a loss. Frequent checkpoints release WAL files, so that segments depend on kept ones."""
+    """No peer can hide a loss. The smallest WAL soon releases its files, so that segments depend on kept ones."""
     powerfs = os.environ["KAURI_POWERFS"]
     control = ["--control", tmp_path / "socket"]
     mounted = tmp_path / "mounted"
@@ -127,7 +127,7 @@ def test_a_single_node_keeps_its_records_over_power_cuts(tmp_path):
 
     with contextlib.ExitStack() as stack:
         stack.callback(run, "umount", "--lazy", mounted)
-        cluster = stack.enter_context(Kauri(1, checkpoint_interval_ms=1000))
+        cluster = stack.enter_context(Kauri(1, wal_budget_bytes=512 << 20))
         cluster.crash(meanwhile=replace_directory)
         cluster.kauri(f"topic create orders --partitions {PARTITIONS}")
         stop = threading.Event()

@@ -42,6 +42,8 @@ const FILES_PER_ROUND: u64 = 16;
 #[derive(Debug, Default)]
 pub(super) struct KeptFiles {
     reserve: Reserve,
+    /// The Raft ticks until the last turn.
+    ticks: u64,
     survey_at: Monotonic,
     /// A segment's range covered an existing file at the last survey.
     has_references: bool,
@@ -99,7 +101,7 @@ pub(crate) struct KeptCounts {
 }
 
 impl KeptFiles {
-    /// Called in each turn. Needs no deadline, because the Raft ticks cause turns.
+    /// Called in each turn. Needs no deadline, because new work begins only with a Raft tick.
     pub(super) fn poll(
         &mut self,
         host: &mut Host<'_>,
@@ -109,6 +111,27 @@ impl KeptFiles {
         disk: Option<DiskSpace>,
     ) {
         self.poll_round(host, queues, removals, now.monotonic);
+        let ticks = host.replicas.schedule().ticks();
+        if std::mem::replace(&mut self.ticks, ticks) != ticks {
+            self.tick(host, queues, removals, now, disk);
+        }
+        host.replicas.set_referring(if self.reserve.is_present() {
+            Referring::UnderLoad
+        } else if self.reserve.is_spent() && self.has_references {
+            Referring::WaitsForRoom
+        } else {
+            Referring::Never
+        });
+    }
+
+    fn tick(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        removals: &mut Removals,
+        now: Now,
+        disk: Option<DiskSpace>,
+    ) {
         // An older build could not read the references, and the identity file's level keeps it from starting.
         let is_allowed = host.process.identity().level >= FeatureLevel::SECOND && host.process.is_level_durable();
         let needs_reserve = self.has_references || host.replicas.wal().has_heavy_load();
@@ -120,13 +143,6 @@ impl KeptFiles {
             self.survey(host, queues, removals, now, disk);
             self.poll_round(host, queues, removals, now.monotonic);
         }
-        host.replicas.set_referring(if self.reserve.is_present() {
-            Referring::UnderLoad
-        } else if self.reserve.is_spent() && self.has_references {
-            Referring::WaitsForRoom
-        } else {
-            Referring::Never
-        });
     }
 
     pub(super) fn handle(
