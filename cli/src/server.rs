@@ -227,10 +227,12 @@ impl Opened {
 
 /// A broken disk fails only its own node, unless all are broken. Any other error is a mistake, and fails the server.
 fn open_all(nodes: &[ServerSettings]) -> Result<Vec<Result<Opened, DataDirectoryError>>, Failure> {
+    let is_new = nodes.iter().all(|node| kauri::identity_file::read(&node.data_directory).is_err());
+    let open = if is_new { DataDirectory::open } else { DataDirectory::open_existing };
     let mut opened = Vec::new();
     for node in nodes {
         let is_last_hope = opened.len() + 1 == nodes.len() && opened.iter().all(Result::is_err);
-        match DataDirectory::open(&node.data_directory) {
+        match open(&node.data_directory) {
             Err(error @ DataDirectoryError::Unusable { .. }) if !is_last_hope => opened.push(Err(error)),
             directory => opened.push(Ok(Opened::listen(node, directory?)?)),
         }
@@ -268,11 +270,8 @@ fn start_all(
         let logger = logger.clone();
         move |id| {
             let settings = nodes.iter().find(|node| node.config.node == id).expect("the node is one of this server");
-            Opened::listen(settings, DataDirectory::open(&settings.data_directory)?)?.start(
-                settings,
-                &neighbours,
-                &logger,
-            )
+            let directory = DataDirectory::open_existing(&settings.data_directory)?;
+            Opened::listen(settings, directory)?.start(settings, &neighbours, &logger)
         }
     };
     let mut restarts = Restarts::new(Arc::new(start), neighbours, logger.clone());

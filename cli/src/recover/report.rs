@@ -75,6 +75,14 @@ fn write_text(plan: &Plan, paths: &[&Path], tier: &Tier, out: &mut String) -> st
             Verdict::NoCopy => {
                 write_members(plan, group, paths, out)?;
                 writeln!(out, "  LOST: these directories hold no usable copy")?;
+                let mut copies = group.members.iter().filter_map(|member| member.copy.as_ref());
+                if let Some(copy) = copies.find(|copy| plan.directories[copy.directory].replaced) {
+                    let path = paths[copy.directory].display();
+                    writeln!(
+                        out,
+                        "  Keep {path}: it has the records. See docs/operations/recover.md for reading them."
+                    )?;
+                }
             }
             Verdict::SoleVoter(sole) => {
                 write_members(plan, group, paths, out)?;

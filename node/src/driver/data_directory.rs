@@ -75,6 +75,16 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), _lock: lock, is_temporary: false })
     }
 
+    /// As [`DataDirectory::open`], but creates no directory. An empty one would replace that of a disk which is only not
+    /// mounted, for good.
+    pub fn open_existing(path: &Path) -> Result<Self, DataDirectoryError> {
+        if Self::check(path)? {
+            return Self::open(path);
+        }
+        let error = io::Error::other("it does not exist: mount its disk, or create it if its node is to start empty");
+        Err(DataDirectoryError::Unusable { path: path.to_owned(), error })
+    }
+
     /// Opens a directory that is removed before the process exits. Its files survive a node restart but not a power
     /// loss: they are never synced, and new ones are sparse.
     pub fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {

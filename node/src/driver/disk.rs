@@ -404,6 +404,8 @@ impl Disk {
     }
 
     fn create_directory(&self, directory: Directory) -> io::Result<()> {
+        // If the disk has been unmounted, the files would land on another one.
+        fs::metadata(self.directory_path(Directory::Root))?;
         let path = self.directory_path(directory);
         if self.directory.is_temporary() { fs::create_dir_all(path) } else { create_durably(&path) }
     }

@@ -14,6 +14,7 @@ use super::{
     Key, Layer, ServerSettings, SettingsError, node_id,
     server::{Values, collide},
 };
+use crate::identity_file;
 
 /// What each further directory adds to all ports.
 const PORT_STEP: usize = 10;
@@ -42,7 +43,38 @@ impl ServerSettings {
             nodes.iter().try_for_each(|earlier| earlier.check_apart(&node))?;
             nodes.push(node);
         }
+        if let [first, others @ ..] = &mut nodes[..]
+            && !others.is_empty()
+        {
+            first.check_stored_id()?;
+            first.join_if_replaced(others);
+        }
         Ok(nodes)
+    }
+
+    /// If the list has lost its first entry, an empty directory at another position would replace the one that moved.
+    fn check_stored_id(&self) -> Result<(), SettingsError> {
+        match identity_file::read(&self.data_directory) {
+            Ok(identity) if identity.node != self.config.node => Err(refused(format!(
+                "{} is that of node {}, but the first directory must be that of node {}",
+                self.data_directory.display(),
+                identity.node,
+                self.config.node
+            ))),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// An empty first directory must not form a second cluster beside its neighbours.
+    fn join_if_replaced(&mut self, neighbours: &[Self]) {
+        if !self.has_cluster() {
+            let members = neighbours.iter().filter(|node| node.has_cluster()).flat_map(|node| &node.config.peers);
+            self.config.join.extend(members.map(|peer| peer.address.clone()));
+        }
+    }
+
+    fn has_cluster(&self) -> bool {
+        identity_file::read(&self.data_directory).is_ok_and(|identity| identity.cluster.is_some())
     }
 
     fn neighbour(&self, position: usize, data_directory: PathBuf) -> Result<Self, SettingsError> {

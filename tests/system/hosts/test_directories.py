@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import json
 import re
+import shutil
 import socket
 import threading
 import urllib.error
@@ -99,6 +100,15 @@ def test_a_directory_fails_and_its_neighbour_serves_on(tmp_path):
                 passed("the server starts without the failed directory")
             servers.until_ready()
             passed("the mended directory comes back by itself")
+
+            servers.programs[1].stop()
+            shutil.rmtree(tmp_path / "1-a")
+            servers.programs[1] = servers.start(1)
+            servers.programs[1].until_output("mount its disk")
+            assert not (tmp_path / "1-a").exists()
+            (tmp_path / "1-a").mkdir()
+            servers.until_ready()
+            passed("a missing directory is replaced only once the operator has created it")
         finally:
             stop.set()
         acknowledged = writer.result()
@@ -106,3 +116,31 @@ def test_a_directory_fails_and_its_neighbour_serves_on(tmp_path):
     for program in servers.programs.values():
         program.process.terminate()
         program.wait()
+
+
+def test_an_empty_first_directory_forms_no_second_cluster(tmp_path):
+    port = free_ports(12)
+    client = Commands()
+    client.bootstrap = f"127.0.0.1:{port + CLIENTS}"
+
+    def server(*names):
+        addresses = ["--nodes", f"1=127.0.0.1:{port + PEERS}", "--listen", client.bootstrap, "--console-listen", "off"]
+        return ["kauri", "server", "--node", 1, *addresses, "--data-dir", ",".join(str(tmp_path / name) for name in names)]
+
+    def start():
+        program = Program(*server("a", "b"))
+        program.until("both nodes", lambda: len(json.loads(client.kauri("node list --json"))) == 2)
+        return program
+
+    program = start()
+    client.kauri("topic create orders --partitions 2")
+    client.kauri("doctor")
+    program.process.terminate()
+    program.wait()
+    run(*server("b", "c"), code=2, prints="the first directory must be that of node 1")
+    shutil.rmtree(tmp_path / "a")
+    (tmp_path / "a").mkdir()
+    run("kauri", "recover", "--data-dir", tmp_path / "b", "--yes")
+    program = start()
+    assert "orders" in client.kauri("topic list")
+    program.stop()
