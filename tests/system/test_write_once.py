@@ -98,7 +98,7 @@ def test_records_survive_crashes_and_damage_to_a_kept_file():
             for index in range(3):
                 run("kauri", "log", "verify", "--data-dir", data(cluster, index))
             sorted(data(cluster, 0).glob("wal/*.wal"))[1].unlink()
-            run("kauri", "log", "verify", "--data-dir", data(cluster, 0), code=1, prints=r"\.log is damaged")
+            run("kauri", "log", "verify", "--data-dir", data(cluster, 0), code=1, prints=r"\.log is damaged.*\.wal, which is missing")
 
         cluster.crash(meanwhile=damage)
         assert read(cluster, "orders") == acknowledged
@@ -145,7 +145,7 @@ def test_a_single_node_keeps_its_records_over_power_cuts(tmp_path):
         passed(f"{len(acknowledged) * VALUE_BYTES >> 20} MiB are intact after twelve power cuts")
 
 
-def test_a_compacted_topic_stays_out_of_kept_files():
+def test_a_compacted_topic_is_written_to_its_segments():
     with Kauri(1) as cluster:
         cluster.kauri(f"topic create people --partitions {PARTITIONS} --config cleanup.policy=compact")
         write(cluster, ["people"], lambda number: number > 5000)

@@ -89,8 +89,8 @@ impl NodeDirectory {
         }
     }
 
-    /// Reads a part of a segment, from its own file or from the WAL files that it refers to.
-    pub(super) fn read_segment(&self, mut read: SegmentRead) -> Result<Bytes, Failure> {
+    /// Reads a part of a segment, from its own file or from the WAL files that it refers to, and notes the `missing` ones.
+    pub(super) fn read_segment(&self, mut read: SegmentRead, missing: &mut Vec<FileName>) -> Result<Bytes, Failure> {
         let mut results = Vec::new();
         loop {
             let actions = match read.advance(std::mem::take(&mut results)) {
@@ -106,6 +106,7 @@ impl NodeDirectory {
                     let (mut file, _) = self.open_file(name)?;
                     results.push(Ok(DiskOutput::Read(self.read_at(name, &mut file, offset, length)?.into())));
                 } else {
+                    missing.push(name);
                     results.push(Err(DiskError::NotFound));
                 }
             }

@@ -177,12 +177,22 @@ fn check_group(
         let length = length_of(log)?.map(|length| length.max(listed));
         let mut check = SegmentCheck::new(group, base, side.as_deref(), length, named);
         progress.show(checked.files, log);
+        let mut missing: BTreeMap<u64, Vec<FileName>> = BTreeMap::new();
         while let Some((offset, bytes)) = check.wanted() {
-            check.chunk(&node.read_segment(SegmentRead::new(SegmentId { group, base }, listed, offset, bytes))?);
+            let read = SegmentRead::new(SegmentId { group, base }, listed, offset, bytes);
+            check.chunk(&node.read_segment(read, missing.entry(offset).or_default())?);
             checked.bytes += bytes as u64;
         }
         checked.files += u64::from(length.is_some()) + u64::from(reference_bytes.is_some());
-        findings.extend(check.finish());
+        for mut finding in check.finish() {
+            // A missing WAL file is no damage by itself, since its chunks may have been copied.
+            if let Some(wal) =
+                missing.get(&finding.offset).and_then(|files| files.first()).filter(|_| finding.file == log)
+            {
+                finding.what = format!("{}; its records were in {}, which is missing", finding.what, wal.path());
+            }
+            findings.push(finding);
+        }
     }
     Ok(findings)
 }
