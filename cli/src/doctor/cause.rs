@@ -308,7 +308,7 @@ impl Cause {
             Self::ShardBusy { .. } => {
                 "add a directory to the `data_dir` of its server, which may be on the same disk: see docs/operations/sizing.md"
             }
-            Self::DeadBytes { .. } => "nothing: the node frees that room when less than a fifth of its disk is left",
+            Self::DeadBytes { .. } => "nothing: the node frees that room when it needs it",
             Self::HostNotSet { .. } => {
                 "if they share a machine, give them the same `host`: see docs/operations/sizing.md"
             }

@@ -141,7 +141,7 @@ impl Replicas {
         }
         let (topic, _) = image.topic_of_group(id)?;
         let replica = &self.replicas[&id];
-        // People erase personal data with tombstones, so it must not linger in a kept file.
+        // People erase personal data with tombstones, so such a topic must not cause a file to be kept.
         if topic.configs.compacts() || replica.partition().is_none() {
             return None;
         }

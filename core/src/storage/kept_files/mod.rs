@@ -238,7 +238,8 @@ impl KeptFiles {
         self.stages.retain(|file, _| wal.kept_files().contains_key(file));
         self.unreadable.retain(|file| wal.kept_files().contains_key(file) || *file >= wal.oldest_file());
         self.counts.kept_bytes = wal.kept_files().values().sum();
-        self.counts.dead_bytes = self.counts.kept_bytes - usages.iter().map(|usage| usage.live_bytes).sum::<u64>();
+        let live_bytes = usages.iter().map(|usage| usage.live_bytes).sum();
+        self.counts.dead_bytes = self.counts.kept_bytes.saturating_sub(live_bytes);
 
         usages.retain(|usage| self.is_due(usage, room, now.monotonic));
         if room == Room::None && self.reserve.is_present() {
@@ -267,6 +268,10 @@ impl KeptFiles {
             _ if usage.is_old || self.unreadable.contains(&usage.file) => true,
             _ => match room {
                 Room::Plenty => false,
+                // The estimate for one file is rough, so the total must show that there is room to gain.
+                Room::Short if self.counts.dead_bytes < self.counts.kept_bytes / 8 => {
+                    usage.live_bytes < usage.bytes / 4
+                }
                 Room::Short => usage.live_bytes <= usage.bytes / 8 * 7,
                 Room::None => true,
             },

@@ -11,6 +11,7 @@ use crate::{ids::FileSequence, log::segment::References, time::Wall};
 pub(super) struct Usage {
     pub(super) file: FileSequence,
     pub(super) bytes: u64,
+    /// May exceed `bytes`, since the errors of neighbouring files cancel out.
     pub(super) live_bytes: u64,
     pub(super) is_covered: bool,
     /// Nothing shows that the file was written after the given time.
@@ -54,7 +55,7 @@ pub(super) fn survey(
         usages.push(Usage {
             file,
             bytes,
-            live_bytes: bytes.min(started.bytes_per_file - ended.bytes_per_file),
+            live_bytes: started.bytes_per_file - ended.bytes_per_file,
             is_covered: started.segments > ended.segments,
             is_old: started.young_segments == ended.young_segments,
         });
