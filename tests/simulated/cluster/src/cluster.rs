@@ -26,6 +26,7 @@ mod health;
 mod hibernation;
 mod hostile;
 mod hosts;
+mod kept_files;
 mod listeners;
 mod liveness;
 mod load;

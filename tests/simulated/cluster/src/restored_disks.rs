@@ -84,6 +84,24 @@ fn a_replica_that_is_ahead_of_the_majority_is_kept_aside_and_refilled() {
 }
 
 #[test]
+fn a_diverged_replica_takes_its_records_out_of_the_wal() {
+    let mut world = restored(|world| {
+        world.write_heavily(30);
+        write(world, &["lost-1"]);
+        assert!(world.has_references(NEWEST));
+    });
+    write(&mut world, &["b"]);
+    rejoin(&mut world, 32, &["a", "b"]);
+    let kept = world.nodes[&NEWEST].disk.diverged.concat();
+    for fill in 24..30 {
+        assert!(
+            kept.chunks(100_000).filter(|chunk| *chunk == vec![fill; 100_000]).count() >= 8,
+            "batch {fill} is kept"
+        );
+    }
+}
+
+#[test]
 fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
     for is_compacted in [false, true] {
         let position = |world: &World| world.groups(NODES[0]).get(&GROUP).map(|group| (group.term, group.last));

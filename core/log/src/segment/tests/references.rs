@@ -194,7 +194,11 @@ fn a_file_stays_while_a_list_or_a_chunk_is_unreadable() {
 #[test]
 fn a_flush_in_flight_holds_its_files() {
     let mut world = World::beside_wal(1);
-    world.append_placed(0..BATCHES.len());
+    world.append_placed(0..4);
+    // This flush ends with the first stripe, so that the next one refers too.
+    world.poll(usize::MAX);
+    while world.step().unwrap() {}
+    world.append_placed(4..BATCHES.len());
     world.poll(usize::MAX);
     world.release_before(FileSequence(4));
     assert!(world.log.begin_segment_copy(Offset(0), &wal_files()).is_none());
