@@ -161,7 +161,10 @@ impl KeptFiles {
             return Ok(());
         }
         let (_, round) = self.round.as_mut().expect("a round lasts until its operations have ended");
-        round.handle(host, queues, removals, id, result)
+        round.handle(host, queues, removals, id, result)?;
+        // A diverged replica asks for the outcome before the next poll.
+        self.poll_round(host, queues, removals, now);
+        Ok(())
     }
 
     /// Has a file with a device error copied and removed.

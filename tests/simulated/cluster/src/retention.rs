@@ -199,7 +199,11 @@ fn leader_rejects_batches_when_a_majority_of_disks_is_full() {
 fn batches_stuck_on_full_followers_do_not_block_delete_records() {
     let mut world = World::formed_with(3, small);
     let connection = world.connect(NodeId(1));
-    let created = world.call(connection, &create_request(&[TOPIC], 15, 3), 7);
+    let mut creation = create_request(&[TOPIC], 15, 3);
+    creation.topics[0]
+        .configs
+        .push(CreatableTopicConfig { name: "max.message.bytes".into(), value: Some("13000000".into()) });
+    let created = world.call(connection, &creation, 7);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
     world.run_for(Duration::from_secs(1));
     let leader = NodeId(1);
@@ -207,23 +211,21 @@ fn batches_stuck_on_full_followers_do_not_block_delete_records() {
     let led: Vec<i32> =
         partitions.iter().filter(|one| one.leader_id == leader.0).map(|one| one.partition_index).collect();
     assert_eq!(led.len(), 5);
-    let request = |fill| {
-        let parts = led.iter().map(|index| (*index, batch_of_bytes(900_000, fill))).collect();
+    let request = |bytes, fill| {
+        let parts = led.iter().map(|index| (*index, batch_of_bytes(bytes, fill))).collect();
         produce_parts(-1, parts)
     };
     let terms = |world: &World| led.iter().map(|index| world.groups(leader)[&GroupId(*index as u64 + 1)].term).max();
     let before = terms(&world);
     // Fill three quarters of a WAL file.
     for fill in 0..7 {
-        world.call(connection, &request(fill), 9);
+        world.call(connection, &request(900_000, fill), 9);
     }
     let others = [NodeId(2), NodeId(3)];
     world.set_full(&others, true);
     others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_stalled = true);
-    for fill in 0..14 {
-        let connection = world.connect(leader);
-        world.send(connection, &request(fill), 9);
-    }
+    // Only a single request gets this far past the leader's budget for proposals.
+    world.send(connection, &request(12_600_000, 7), 9);
     world.run_for(Duration::from_millis(100));
     others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_stalled = false);
     world.run_for(Duration::from_secs(10));
