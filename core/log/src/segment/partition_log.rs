@@ -2,8 +2,10 @@
 //!
 //! Invariant: `local_start <= next_offset`, and every byte after the synced position is in the tail.
 
+mod references;
+
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::VecDeque,
     ops::{
         ControlFlow::{Break, Continue},
         Range, RangeInclusive,
@@ -12,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{FileSequence, GroupId, LeaderEpoch, Offset, OperationId},
+    ids::{GroupId, LeaderEpoch, Offset, OperationId},
     io::{DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENT_SMALL_BYTES, SEGMENTS_SMALL_OWN, SEGMENTS_UNSYNCED_OWN},
     time::Monotonic,
@@ -26,10 +28,9 @@ use super::{
     flush_policy::Unwritten,
     format::{
         AppliedBatch, AppliedImage, Begin, Content, Damage, DamageKind, LogImage, Position, ProvenSegment, ReadError,
-        References, SegmentId, applied_batch, check_header, last_block,
+        applied_batch, check_header, last_block,
     },
     object::Row,
-    references::SegmentCopy,
     removal::Removal,
     repair::{
         ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairPlanner, RepairStep, RepairWriter, ScrubCursor,
@@ -38,11 +39,10 @@ use super::{
     },
     retention::Retention,
     store::{
-        AheadError, ApplyCursor, Batches, Goal, LogSettings, NewBatch, Place, Read, ReadLimits, ReadPlan, ReadResult,
-        Reader, Segment, Segments, Tail, Trimming, Writeback, check_ahead, skip_batch,
+        AheadError, ApplyCursor, Batches, Goal, LogSettings, NewBatch, Read, ReadLimits, ReadPlan, ReadResult, Reader,
+        Segment, Segments, Tail, Trimming, Writeback, check_ahead, skip_batch,
     },
 };
-use crate::record::FileRange;
 
 /// The applied batches of one partition. [`PartitionLog::poll`] must be called after each `handle`,
 /// and whenever the caller wants bytes written.
@@ -927,71 +927,6 @@ impl PartitionLog {
     /// Returns the bytes for another replica, or `None` if they are damaged.
     pub fn complete_offered(&mut self, plan: CompactedPlan, result: DiskResult) -> Option<Bytes> {
         self.compacted.complete_offered(plan, result)
-    }
-}
-
-/// Batches that stay in the WAL.
-impl PartitionLog {
-    /// Like [`PartitionLog::append`]. A flush may refer to the `place` of the batch's body instead of copying it.
-    pub fn append_placed(&mut self, at: Monotonic, batch: AppliedBatch, place: Option<Place>) -> Result<(), Damage> {
-        // Otherwise a state transfer has brought the batch, and it is not the log's last.
-        let is_new = self.apply_cursor.is_none();
-        self.append(at, batch)?;
-        if let Some(place) = place.filter(|_| is_new && self.unsynced_bytes() > 0) {
-            self.writeback.places.add(self.segments.end(), place);
-        }
-        Ok(())
-    }
-
-    /// Must be called before the WAL releases these files.
-    pub fn forget_places_before(&mut self, file: FileSequence) {
-        self.writeback.places.forget_files_before(file);
-    }
-
-    pub(super) fn set_has_cut_references(&mut self) {
-        self.has_cut_references = true;
-    }
-
-    /// Whether start-up has cut off reference lists. Replay should write them again, since the batches may not fit.
-    pub fn has_cut_references(&self) -> bool {
-        self.has_cut_references
-    }
-
-    /// The segments that refer to WAL files, oldest first.
-    pub fn references(&self) -> impl Iterator<Item = (SegmentId, References)> {
-        self.segments.iter().filter_map(|segment| Some((segment.id(), segment.references?)))
-    }
-
-    /// `None` also if the log has no segment with this base offset.
-    pub fn references_of(&self, base: Offset) -> Option<References> {
-        self.segments.get(self.segments.segment_of(base)).filter(|segment| segment.base == base)?.references
-    }
-
-    /// The WAL files of trimmed segments whose trim record is not durable yet.
-    pub fn trimmed_references(&self) -> Option<FileRange> {
-        self.trimming.referenced_files()
-    }
-
-    /// Starts to copy the chunks that lie in `files` into a segment that has references. The segment is pinned as by a
-    /// read, until [`PartitionLog::end_segment_copy`]. `None` while a flush adds references to one of the files.
-    pub fn begin_segment_copy(&mut self, base: Offset, files: &BTreeSet<FileSequence>) -> Option<SegmentCopy> {
-        if self.writeback.refers_to().is_some_and(|flushed| files.iter().any(|file| flushed.contains(*file))) {
-            return None;
-        }
-        let number = self.segments.segment_of(base);
-        self.segments.pin(number);
-        Some(SegmentCopy::new(&self.segments[number], files))
-    }
-
-    /// Ends a copy, finished or not, and marks the chunks that it could not read. Returns the first of them.
-    pub fn end_segment_copy(&mut self, copy: &SegmentCopy) -> Option<Damage> {
-        let file = copy.segment().file(SegmentFile::Log);
-        self.segments.unpin(file);
-        let number = self.segments.segment_of(copy.segment().base);
-        for chunk in copy.damaged_chunks() {
-            self.segments[number].marks.damage(*chunk);
-        }
-        copy.damaged_chunks().first().map(|chunk| Damage::chunk(file, *chunk, DamageKind::ChunkChecksum))
     }
 }
 
