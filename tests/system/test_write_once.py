@@ -7,6 +7,7 @@ import pathlib
 import random
 import re
 import shutil
+import struct
 import threading
 import time
 
@@ -64,6 +65,11 @@ def read(cluster, topic):
     return found
 
 
+def leaders(cluster, topic):
+    metadata = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap, "log_level": 0}).list_topics(topic, 30)
+    return {partition.leader for partition in metadata.topics[topic].partitions.values()}
+
+
 def metric(cluster, index, name):
     return float(re.search(rf"^{name} (.*)", until("metrics", lambda: cluster.http(index, "metrics")), re.M)[1])
 
@@ -76,33 +82,46 @@ def stored_bytes(cluster, index, pattern):
     return sum(path.stat().st_blocks * 512 for path in data(cluster, index).glob(pattern))
 
 
+def referenced_files(cluster):
+    """The first WAL file of each stripe that node 1 has not copied. See docs/reference/segment-format.md."""
+    files = [path.read_bytes() for path in data(cluster, 0).glob("groups/*/*.ref")]
+    heads = [struct.unpack_from("<H32xQ", file, start) for file in files for start in range(0, len(file) - 4095, 4096)]
+    return [sequence for pieces, sequence in heads if pieces]
+
+
 def test_records_survive_crashes_and_damage_to_a_kept_file():
     with Kauri() as cluster, concurrent.futures.ThreadPoolExecutor() as pool:
         cluster.kauri(f"topic create orders --partitions {PARTITIONS}")
         stop = threading.Event()
         writer = pool.submit(write, cluster, ["orders"], lambda _: stop.is_set())
         try:
-            for megabytes in [2, 4, 6]:
-                until("more lists", lambda: stored_bytes(cluster, 0, "groups/*/*.ref") > megabytes << 20)
+            for stripes in [500, 1000, 1500]:
+                until("more lists", lambda: len(referenced_files(cluster)) > stripes)
                 cluster.crash()
             until("all nodes are ready", lambda: all(map(cluster.is_ready, range(3))))
             until("files are kept", lambda: metric(cluster, 0, "kauri_wal_kept_bytes") > 0)
         finally:
             stop.set()
         acknowledged = writer.result()
-        assert stored_bytes(cluster, 0, "groups/*/*.log") < len(acknowledged) * VALUE_BYTES / 2
+        assert stored_bytes(cluster, 0, "groups/*/*.log") < len(acknowledged) * VALUE_BYTES - (500 << 20)
         assert read(cluster, "orders") == acknowledged
         passed(f"{len(acknowledged) * VALUE_BYTES >> 20} MiB are intact after three crashes of all nodes")
 
         def damage():
             for index in range(3):
                 run("kauri", "log", "verify", "--data-dir", data(cluster, index))
-            sorted(data(cluster, 0).glob("wal/*.wal"))[1].unlink()
+            kept = (data(cluster, 0) / f"wal/{sequence:016}.wal" for sequence in sorted(referenced_files(cluster)))
+            next(filter(pathlib.Path.exists, kept)).unlink()
             run("kauri", "log", "verify", "--data-dir", data(cluster, 0), code=1, prints=r"\.log is damaged.*\.wal, which is missing")
 
         cluster.crash(meanwhile=damage)
         assert read(cluster, "orders") == acknowledged
         passed("the loss of a kept file is found, and costs no record")
+
+        cluster.crash([0], meanwhile=lambda: shutil.rmtree(data(cluster, 0)))
+        until("the node leads again", lambda: 1 in leaders(cluster, "orders"), 400, 1)
+        assert read(cluster, "orders") == acknowledged
+        passed("a wiped node is refilled, and serves the records")
 
         cluster.kauri("topic delete orders")
         until("the kept files are gone", lambda: not any(metric(cluster, index, "kauri_wal_kept_bytes") for index in range(3)))
@@ -110,7 +129,7 @@ def test_records_survive_crashes_and_damage_to_a_kept_file():
 
 def test_a_single_node_keeps_its_records_over_power_cuts(tmp_path):
     """No peer can hide a loss. The smallest WAL soon releases its files, so that segments depend on kept ones."""
-    powerfs = os.environ["KAURI_POWERFS"]
+    powerfs = os.environ["POWERFS"]
     control = ["--control", tmp_path / "socket"]
     mounted = tmp_path / "mounted"
     mounted.mkdir()

@@ -184,7 +184,7 @@ def test_damaged_records_fail_the_doctor_until_they_are_given_up():
         until_healthy(cluster)
         assert send(cluster, {}, 3000)
         groups = pathlib.Path(cluster.nodes[0]["data_directory"], "groups")
-        [segment] = until("a segment", lambda: [it for it in groups.glob("*/*.log") if it.stat().st_size > 20 * MEBIBYTE])
+        [segment] = until("a segment", lambda: [it for it in groups.glob("*/*.log") if it.stat().st_size > 10 * MEBIBYTE])
         with segment.open("r+b") as file:
             file.seek(2 * MEBIBYTE)
             file.write(os.urandom(100))

@@ -47,7 +47,9 @@ pub(super) fn run(extent: Extent) {
     let mut client = Client::new(&bootstrap, TIMEOUT);
     let mut topics: Vec<String> = (0..TOPICS).map(|number| format!("catch-up-{number}")).collect();
     for topic in &topics {
-        client.create_topic(topic, 1, 3);
+        // A compacted topic keeps no WAL files, so the directory shows the ring's size, and segments have all bytes.
+        let creation = ["topic", "create", "--partitions", "1", "--config", "cleanup.policy=compact"];
+        super::flip::kauri(&cluster, topic, &creation, Vec::new());
     }
     // Wait for the preferred leaders, then skip the partitions of `AWAY`, which will have elections.
     until("leaders as they should be", TIMEOUT, || leaders_settled(&cluster, &topics));
@@ -151,7 +153,7 @@ fn batch(topic: &str) -> Bytes {
     let value: Vec<u8> =
         (0..RECORD_BYTES as u32).map(|n| (n.wrapping_mul(0x9e37_79b9).wrapping_add(seed) >> 24) as u8).collect();
     let mut builder = BatchBuilder::new(Compression::None);
-    builder.append(0, None, Some(&value), &[]).expect("a record of less than a MiB fits");
+    builder.append(0, Some(b"key"), Some(&value), &[]).expect("a record of less than a MiB fits");
     builder.build(NO_PRODUCER).expect("a batch of a MiB fits")
 }
 
