@@ -84,9 +84,16 @@ def stored_bytes(cluster, index, pattern):
 
 def referenced_files(cluster):
     """The first WAL file of each stripe that node 1 has not copied. See docs/reference/segment-format.md."""
-    files = [path.read_bytes() for path in data(cluster, 0).glob("groups/*/*.ref")]
-    heads = [struct.unpack_from("<H32xQ", file, start) for file in files for start in range(0, len(file) - 4095, 4096)]
-    return [sequence for pieces, sequence in heads if pieces]
+    sequences = []
+    for path in data(cluster, 0).glob("groups/*/*.ref"):
+        # A start may remove the segment meanwhile.
+        with contextlib.suppress(FileNotFoundError), open(path.with_suffix(".log"), "rb") as log:
+            lists = path.read_bytes()
+            for stripe in range(len(lists) // 4096):
+                pieces, sequence = struct.unpack_from("<H32xQ", lists, stripe * 4096)
+                if pieces and not any(os.pread(log.fileno(), 64, stripe << 19)):
+                    sequences.append(sequence)
+    return sequences
 
 
 def test_records_survive_crashes_and_damage_to_a_kept_file():
@@ -110,8 +117,7 @@ def test_records_survive_crashes_and_damage_to_a_kept_file():
         def damage():
             for index in range(3):
                 run("kauri", "log", "verify", "--data-dir", data(cluster, index))
-            kept = (data(cluster, 0) / f"wal/{sequence:016}.wal" for sequence in sorted(referenced_files(cluster)))
-            next(filter(pathlib.Path.exists, kept)).unlink()
+            (data(cluster, 0) / f"wal/{min(referenced_files(cluster)):016}.wal").unlink()
             run("kauri", "log", "verify", "--data-dir", data(cluster, 0), code=1, prints=r"\.log is damaged.*\.wal, which is missing")
 
         cluster.crash(meanwhile=damage)
