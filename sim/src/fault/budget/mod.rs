@@ -423,7 +423,8 @@ impl<'a> DurableBytes<'a> {
             }
         }
         let length = usize::try_from(end - start).expect("simulated files fit into memory");
-        (*offset, *bytes) = (start, self.disks[node].durable_segment(*file, start, length).unwrap_or_default());
+        *offset = start;
+        *bytes = self.disks[node].durable_segment(*file, start, length).unwrap_or_default();
     }
 
     /// Whether the group could be recovered from this node's copy alone.
