@@ -77,7 +77,7 @@ pub(super) enum Cause {
     TooFewHosts { nodes: usize, hosts: usize },
     /// Nodes have one IP address, and do not say that they share a host.
     HostNotSet { nodes: Vec<i32>, address: IpAddr },
-    /// A node's one thread for partitions limits it, although its machine has idle cores.
+    /// The shard thread is the node's bottleneck, although its machine has idle cores.
     ShardBusy { node: i32, percent: i32, idle_cores: i32 },
     /// Deleted records take much of a disk, in WAL files that other records need.
     DeadBytes { node: i32, bytes: u64 },

@@ -198,7 +198,8 @@ pub(crate) fn keep_data(wal: &mut Wal, location: EntryLocation) -> Option<Extent
     wal.keep(file).then_some(Extent { file, offset, length: location.data_length })
 }
 
-/// Where `part` lies if `data` lies at `extent`. `None` unless it is a slice of `data`, as with a transaction marker.
+/// The place of `part` in the WAL, given that of its entry's `data`. `None` if apply has built `part` instead of slicing
+/// it from `data`, as it does for a transaction marker.
 fn extent_of(part: &[u8], data: &[u8], extent: Extent) -> Option<Extent> {
     assert_eq!(data.len(), extent.length as usize, "the WAL has the data of an entry as it is applied");
     let start = part.as_ptr().addr().checked_sub(data.as_ptr().addr())?;

@@ -78,7 +78,7 @@ struct TrackedLog {
     unsynced: u64,
     extra_segments: usize,
     is_writing: bool,
-    /// A consumer has fallen behind the batches in memory.
+    /// A fetch has needed the disk, because its batches had left memory.
     had_disk_fetch: bool,
 }
 

@@ -87,7 +87,7 @@ fn check_log(disk: &Disk, log: &PartitionLog, wal: Wal) -> Result<(), String> {
                 }
             }
         }
-        // A whole stripe without a list must not be a hole.
+        // A stripe that does not refer to the WAL must have its bytes in the `.log`.
         for stripe in (lists..proven_bytes as usize / segment_stripe_bytes()).filter(|_| wal == Wal::Stays) {
             let start = stripe * segment_stripe_bytes();
             if disk.seek_data(file, start as u64).is_none_or(|data| data as usize >= start + segment_stripe_bytes()) {

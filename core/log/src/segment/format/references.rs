@@ -159,7 +159,7 @@ impl List {
         Some(block.into())
     }
 
-    /// `None` if the block is damaged, or belongs elsewhere.
+    /// `None` if the block is damaged, or was written for another segment or stripe.
     pub(crate) fn decode(segment: SegmentId, stripe: u64, mut block: Bytes) -> Option<Self> {
         let (fields, check) = block.split_at_checked(CHECKED_BYTES)?;
         if check != list_check(segment, stripe, fields).to_le_bytes() {
