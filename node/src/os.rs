@@ -68,6 +68,14 @@ pub(crate) fn forget_pages(file: &File) {
     rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).ok();
 }
 
+/// Tells the kernel to read no more of a file than it is asked for.
+#[cfg_attr(target_os = "macos", expect(unused_variables))]
+pub(crate) fn forbid_read_ahead(file: &File) {
+    // Only a hint: a read is right without it.
+    #[cfg(target_os = "linux")]
+    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random).ok();
+}
+
 /// Opens an existing file for writes that bypass the page cache. Their memory, offset and length must be aligned to
 /// pages. Fails with `InvalidInput` or `Unsupported` where the file system or the system has no such writes.
 #[cfg_attr(target_os = "macos", expect(unused_variables))]

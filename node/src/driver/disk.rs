@@ -263,6 +263,10 @@ impl Disk {
     /// Reads up to `length` bytes, allocating no more than the file has after `offset`.
     fn read(&self, file: FileName, offset: u64, length: usize) -> io::Result<Bytes> {
         let open = self.open(file, IfMissing::Fail)?;
+        if let FileName::Wal(_) = file {
+            // The bytes after a run belong to other partitions, most of which this node does not lead.
+            os::forbid_read_ahead(&open);
+        }
         let available = open.metadata()?.len().saturating_sub(offset);
         let length = length.min(usize::try_from(available).unwrap_or(usize::MAX));
         let mut bytes: Vec<u8> = Vec::new();
