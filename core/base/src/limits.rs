@@ -184,6 +184,8 @@ pub const ELECTION_TICKS: usize = 50;
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
+/// Keepalives begin when no turn has ended for this long. An idle node has a turn for each ping.
+pub const KEEPALIVE_AFTER: Duration = Duration::from_millis(150);
 /// A peer counts as down after this long without a frame.
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
 /// After a lost connection, a peer counts as down unless both directions work again within this time.
@@ -272,6 +274,9 @@ pub const SEGMENTS_SMALL_OWN: usize = 16;
 pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
 /// Segment files written at a time.
 pub const SEGMENT_FILES_MAX: usize = 8;
+/// The same while memory is short. A flush takes several turns, and each turn of a busy node applies megabytes. So with
+/// hundreds of partitions, eight small flushes at a time fall behind however fast the disk is.
+pub const SEGMENT_FILES_URGENT_MAX: usize = 64;
 
 /// Bytes that compaction may decompress from one batch. A larger batch is kept unchanged.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = DECOMPRESSED_BYTES_MAX;

@@ -12,7 +12,7 @@ use std::{
 use super::writer::HasLog;
 use crate::{
     ids::GroupId,
-    limits::{SEGMENT_FULL_RETRY, SEGMENTS_UNSYNCED_SHARED},
+    limits::{SEGMENT_FILES_MAX, SEGMENT_FILES_URGENT_MAX, SEGMENT_FULL_RETRY, SEGMENTS_UNSYNCED_SHARED},
     log::segment::{PartitionLog, Writes},
     time::Monotonic,
 };
@@ -272,6 +272,12 @@ impl FlushScheduler {
     /// The number of logs with a write or a sync under way.
     pub(super) fn writing(&self) -> usize {
         self.writing
+    }
+
+    /// Whether few enough logs have a write or a sync under way.
+    pub(super) fn may_begin_write(&self) -> bool {
+        let writing_max = if self.urgent { SEGMENT_FILES_URGENT_MAX } else { SEGMENT_FILES_MAX };
+        self.writing < writing_max
     }
 
     /// Whether a scan of all logs is due. Unless one was requested, scans run only in turns with a Raft tick.

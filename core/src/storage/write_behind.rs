@@ -11,7 +11,7 @@ use super::{Host, Queues, StorageEvent, frames::Frames};
 use crate::{
     ids::GroupId,
     io::Effects,
-    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
+    limits::SEGMENT_WRITE_BYTES_MAX,
     log::segment::{Unwritten, writes_due},
     replicas::Replicas,
     time::{Monotonic, Now, earliest},
@@ -115,8 +115,7 @@ impl WriteBehind {
         }
         let room = self.segments_full.then(|| queues.writer.scheduler.has_room_at());
         let scan_at = earliest(scan_at, room);
-        let waits_for_pace =
-            queues.writer.scheduler.has_chosen() && queues.writer.scheduler.writing() < SEGMENT_FILES_MAX;
+        let waits_for_pace = queues.writer.scheduler.has_chosen() && queues.writer.scheduler.may_begin_write();
         earliest(scan_at, waits_for_pace.then_some(queues.writer.pace.allowed_at()))
     }
 
@@ -127,7 +126,7 @@ impl WriteBehind {
         }
         let Host { replicas, ids, .. } = host;
         let writer = &mut queues.writer;
-        while writer.scheduler.writing() < SEGMENT_FILES_MAX {
+        while writer.scheduler.may_begin_write() {
             let may_be_chosen = writer.scheduler.is_next_at_once() || writer.pace.allows(now.monotonic);
             let waited_for = queues.checkpoint_flushes.pop_front().or_else(|| writer.scheduler.next_wanted());
             let Some(id) = waited_for.or_else(|| if may_be_chosen { writer.scheduler.next_chosen() } else { None })
