@@ -177,7 +177,13 @@ pub struct ClientSend {
 pub struct PeerSend {
     pub link: LinkId,
     pub slices: Vec<Bytes>,
+    /// From now on the driver sends a [`KEEPALIVE`] on this link once no turn has ended for
+    /// [`crate::limits::KEEPALIVE_AFTER`], and then one for each ping that is due.
+    pub keeps_alive: bool,
 }
+
+/// A frame of length zero. It tells a peer that this process runs, although its core is too busy to send a ping.
+pub const KEEPALIVE: &[u8] = &[0; 4];
 
 /// One connection attempt, ending in `LinkUp` or `LinkDown`. The core retries, and picks the link id (top bit set).
 #[derive(Debug)]

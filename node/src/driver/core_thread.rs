@@ -25,6 +25,7 @@ use super::{
     event::{Event, Events},
     inbox::Inbox,
     job_threads::JobThreads,
+    keepalives::Keepalives,
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
     shard_load::BusyTime,
@@ -50,6 +51,7 @@ pub(crate) struct Drivers {
     pub(crate) state: watch::Sender<NodeState>,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
     pub(crate) links: BTreeMap<LinkId, Link>,
+    pub(crate) keepalives: Keepalives,
     pub(crate) logger: Logger,
     /// Stops the listeners when the core ends.
     pub(crate) _listeners: Vec<AbortOnDrop>,
@@ -74,6 +76,7 @@ pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut drivers
         if let Some(end) = drivers.execute(&mut effects, &mut inbox) {
             return end;
         }
+        drivers.keepalives.turn_ended();
         now = match drivers.handle_events(&mut core, &mut inbox, clock, now) {
             Ok(now) => now,
             Err(end) => return end,
@@ -228,8 +231,11 @@ impl Drivers {
             self.links.insert(id, link);
         }
         for send in effects.peer_sends.drain(..) {
-            if let Some(link) = self.links.get(&send.link) {
+            if let Some(link) = self.links.get_mut(&send.link) {
                 let bytes = link.send(send.slices);
+                if send.keeps_alive {
+                    link.keep_alive(&self.keepalives);
+                }
                 if bytes > 0 {
                     inbox.put_first(Input::LinkWritten { link: send.link, bytes });
                 }

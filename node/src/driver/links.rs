@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use kauri_core::{
     ids::LinkId,
-    io::{Input, PeerDial},
+    io::{Input, KEEPALIVE, PeerDial},
     limits,
     security::Mode,
 };
@@ -33,6 +33,7 @@ use tokio::{
 use super::{
     crypto::{Crypto, Handshakes},
     event::{Event, Events, SendOnDrop, send_input},
+    keepalives::Keepalives,
     socket::{self, Attached, FAST_WRITE_BYTES_MAX, SharedSocket},
 };
 use crate::security::Socket;
@@ -45,23 +46,51 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of one link that wait for the core's thread.
 const QUEUED_BYTES_MAX: usize = 2 * limits::PEER_FRAME_BYTES_MAX;
+/// A shorter frame counts as this long, because its event needs memory too.
+const QUEUED_FRAME_BYTES_MIN: usize = 128;
 
 const _: () = assert!(QUEUED_BYTES_MAX > limits::PEER_FRAME_BYTES_MAX + limits::PEER_WINDOW_BYTES);
 
 /// The core thread's handle to a link. Dropping it closes the link at once.
 pub(crate) struct Link {
-    sends: mpsc::UnboundedSender<Vec<Bytes>>,
-    fast_path: Arc<SharedSocket>,
+    writer: Arc<LinkWriter>,
+    has_keepalives: bool,
     task: AbortHandle,
 }
 
+/// The sending half of a link.
+pub(super) struct LinkWriter {
+    sends: mpsc::UnboundedSender<Vec<Bytes>>,
+    fast_path: SharedSocket,
+}
+
+impl LinkWriter {
+    fn new(sends: mpsc::UnboundedSender<Vec<Bytes>>) -> Arc<Self> {
+        Arc::new(Self { sends, fast_path: SharedSocket::default() })
+    }
+
+    /// Does nothing while other bytes wait: they may be the rest of a frame.
+    pub(super) fn send_keepalive(&self) {
+        if self.fast_path.queue_if_idle(KEEPALIVE.len()) {
+            drop(self.sends.send(vec![Bytes::from_static(KEEPALIVE)]));
+        }
+    }
+}
+
 impl Link {
+    pub(crate) fn keep_alive(&mut self, keepalives: &Keepalives) {
+        if !self.has_keepalives {
+            self.has_keepalives = true;
+            keepalives.add(&self.writer);
+        }
+    }
+
     /// Returns how many bytes the socket took at once. The link's task reports the rest.
     pub(crate) fn send(&self, slices: Vec<Bytes>) -> usize {
-        let (written, rest) = self.fast_path.write(slices, FAST_WRITE_BYTES_MAX);
+        let (written, rest) = self.writer.fast_path.write(slices, FAST_WRITE_BYTES_MAX);
         if !rest.is_empty() {
             // This fails only for a closed link, which its task reports to the core.
-            drop(self.sends.send(rest));
+            drop(self.writer.sends.send(rest));
         }
         written
     }
@@ -78,8 +107,8 @@ impl Link {
         let logger =
             logger.new(o!("link" => id.0, "peer" => dial.node.map(|node| node.0), "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
-        let fast_path = Arc::<SharedSocket>::default();
-        let shared = Arc::clone(&fast_path);
+        let writer = LinkWriter::new(sends);
+        let shared = Arc::clone(&writer);
         // Created outside the task, so that `LinkDown` is sent even if the task is aborted before its first poll.
         let on_close = SendOnDrop::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
@@ -93,7 +122,7 @@ impl Link {
                 Err(error) => debug!(logger, "could not be dialled"; "error" => %error),
             }
         });
-        Self { sends, fast_path, task: task.abort_handle() }
+        Self { writer, has_keepalives: false, task: task.abort_handle() }
     }
 }
 
@@ -163,8 +192,8 @@ pub(crate) async fn accept(listener: TcpListener, crypto: Option<Arc<Crypto>>, e
 
 fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events, runtime: &Handle, logger: Logger) {
     let (sends, outgoing) = mpsc::unbounded_channel();
-    let fast_path = Arc::<SharedSocket>::default();
-    let shared = Arc::clone(&fast_path);
+    let writer = LinkWriter::new(sends);
+    let shared = Arc::clone(&writer);
     let (known, is_known) = oneshot::channel::<SendOnDrop>();
     let task = runtime.spawn({
         let events = events.clone();
@@ -175,7 +204,7 @@ fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events
             serve(socket, id, outgoing, &shared, &events, &logger).await;
         }
     });
-    let link = Link { sends, fast_path, task: task.abort_handle() };
+    let link = Link { writer, has_keepalives: false, task: task.abort_handle() };
     drop(events.send(Event::LinkAccepted { id, link }));
     drop(known.send(SendOnDrop::new(events.clone(), Input::LinkDown { link: id })));
 }
@@ -184,19 +213,18 @@ async fn serve(
     socket: Socket,
     id: LinkId,
     mut outgoing: mpsc::UnboundedReceiver<Vec<Bytes>>,
-    fast_path: &SharedSocket,
+    link: &LinkWriter,
     events: &Events,
     logger: &Logger,
 ) {
-    let socket = fast_path.attach(socket);
+    let socket = link.fast_path.attach(socket);
     let mut writer = &socket;
     let write = socket::write_all(&mut writer, &mut outgoing, WRITE_TIMEOUT, |bytes| {
-        fast_path.task_wrote(bytes);
+        link.fast_path.task_wrote(bytes);
         send_input(events, Input::LinkWritten { link: id, bytes });
     });
     let end = tokio::select! {
         read = read_frames(&socket, id, events) => read.err().unwrap_or(CloseReason::Closed),
-        // Dropping the `Link` drops the sender, which ends this branch.
         written = write => written.map_or_else(CloseReason::Socket, |()| CloseReason::Closed),
     };
     debug!(logger, "closed"; "reason" => %end);
@@ -210,7 +238,8 @@ async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -
     let queue = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
     loop {
         while let Some(frame) = frames.next_frame()? {
-            let bytes = u32::try_from(frame.len()).expect("the frame size limit fits into u32");
+            let bytes =
+                u32::try_from(frame.len().max(QUEUED_FRAME_BYTES_MIN)).expect("the frame size limit fits into u32");
             let permit = Arc::clone(&queue).acquire_many_owned(bytes).await.expect("the queue is never closed");
             drop(events.send(Event::LinkFrame(LinkFrame { link, frame, _permit: permit })));
             frames.set_limits(PEER);
@@ -220,5 +249,9 @@ async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -
             return Ok(());
         }
         frames.commit(count);
+        // Tokio would let a busy link read for 32 MB, while the pings of the other links wait.
+        if count >= FAST_WRITE_BYTES_MAX {
+            tokio::task::yield_now().await;
+        }
     }
 }

@@ -25,6 +25,7 @@ mod event;
 mod exposition;
 mod inbox;
 mod job_threads;
+mod keepalives;
 mod links;
 mod lost_page;
 mod machine;

@@ -37,6 +37,7 @@ use super::{
     disk_threads::{self, Counts, DiskThreads},
     event::{Event, Events, send_input},
     job_threads::JobThreads,
+    keepalives::Keepalives,
     links,
     monitor::{self, Monitor, Neighbours},
     shard_load::{self, BusyTime},
@@ -170,6 +171,8 @@ impl Node {
             let _entered = links_runtime.enter();
             links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
         }];
+        let keepalives = Keepalives::new();
+        listeners.push(links_runtime.spawn(keepalives.clone().run()));
         {
             let _entered = clients_runtime.enter();
             let sockets = client_listeners.into_iter().map(|(socket, protocol)| Ok((listen(socket)?, protocol)));
@@ -200,6 +203,7 @@ impl Node {
             state: state.clone(),
             clients: BTreeMap::new(),
             links: BTreeMap::new(),
+            keepalives,
             logger: logger.clone(),
             _listeners: listeners.iter().map(|task| AbortOnDrop(task.abort_handle())).collect(),
         };

@@ -99,8 +99,10 @@ impl SharedSocket {
     pub(crate) fn write(&self, slices: Vec<Bytes>, bytes_max: usize) -> (usize, Vec<Bytes>) {
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         let mut written = 0;
+        // Counted before the write, so that `queue_if_idle` puts nothing into a message that is partly written.
+        let was_idle = self.queued.fetch_add(bytes, SeqCst) == 0;
         if bytes <= bytes_max
-            && self.queued.load(SeqCst) == 0
+            && was_idle
             && let Ok(socket) = self.socket.try_lock()
             // Encrypting is the task's work.
             && let Some(Socket::Plaintext(stream)) = &*socket
@@ -109,10 +111,15 @@ impl SharedSocket {
             // On an error the task retries the write, and handles the error.
             written = stream.try_write_vectored(&slices).unwrap_or(0);
         }
-        self.queued.fetch_add(bytes - written, SeqCst);
+        self.queued.fetch_sub(written, SeqCst);
         let mut rest = slices.into();
         consume(&mut rest, written);
         (written, rest.into())
+    }
+
+    /// Whether everything is written. If so, the caller must hand a message of `bytes` to the task.
+    pub(crate) fn queue_if_idle(&self, bytes: usize) -> bool {
+        self.queued.compare_exchange(0, bytes, SeqCst, SeqCst).is_ok()
     }
 
     pub(crate) fn task_wrote(&self, bytes: usize) {

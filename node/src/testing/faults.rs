@@ -154,6 +154,10 @@ impl<C: Core> Core for Faulty<C> {
             }
         }
         self.core.poll(now, effects);
+        // A pause stands for that of a whole process, although it stops only the core's thread.
+        for send in &mut effects.peer_sends {
+            send.keeps_alive = false;
+        }
         move_link_effects(effects, &mut self.held_effects);
         if !faults.is_cut_off {
             move_link_effects(&mut self.held_effects, effects);

@@ -366,7 +366,11 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
     fn node(report: mpsc::Sender<(LinkId, String)>, dial: Option<SocketAddr>) -> Fixture {
         Fixture::scripted(move |input, effects| {
             let notify = |link, what: &str| report.send((link, what.to_owned())).unwrap();
-            let send = |link, what: &[u8]| PeerSend { link, slices: vec![Bytes::from(framed(what)), Bytes::new()] };
+            let send = |link, what: &[u8]| PeerSend {
+                link,
+                slices: vec![Bytes::from(framed(what)), Bytes::new()],
+                keeps_alive: false,
+            };
             match input {
                 // The test triggers a dial by sending a client frame.
                 Input::ClientFrame { .. } => {
@@ -411,6 +415,30 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
     client.write_all(&framed(&request(4, 1))).unwrap();
     assert_eq!(dialling_reports.recv().unwrap(), (link, "down".to_owned()));
     dialling.abandon();
+}
+
+#[test]
+fn a_link_gets_keepalives_between_whole_frames_while_the_core_is_busy() {
+    const LARGE_BYTES: usize = 16 << 20;
+    let (release, released) = mpsc::channel();
+    let fixture = Fixture::scripted(move |input, effects| match input {
+        Input::LinkAccepted { link } => {
+            let slices = vec![framed(&vec![7; LARGE_BYTES]).into()];
+            effects.peer_sends.push(PeerSend { link, slices, keeps_alive: true });
+        }
+        Input::LinkFrame { .. } => released.recv().unwrap(),
+        _ => {}
+    });
+    let mut peer = TcpStream::connect(fixture.peers).unwrap();
+    peer.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    peer.peek(&mut [0]).unwrap();
+    peer.write_all(&framed(b"block")).unwrap();
+    assert!(read_frame(&mut peer).unwrap() == vec![7; LARGE_BYTES]);
+    for _ in 0..3 {
+        assert_eq!(read_frame(&mut peer).unwrap(), b"");
+    }
+    release.send(()).unwrap();
+    fixture.abandon();
 }
 
 #[test]

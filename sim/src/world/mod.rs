@@ -81,6 +81,11 @@ pub(crate) enum Event {
         start: u32,
         request: RequestId,
     },
+    /// A node is in a long turn, so its driver sends keepalives.
+    Keepalive {
+        node: usize,
+        start: u32,
+    },
     JobDone {
         node: usize,
         start: u32,
@@ -342,6 +347,7 @@ impl<C: Core> World<C> {
                 }
             }
             Event::Verified { node, start, request } => self.verified(node, start, request),
+            Event::Keepalive { node, start } => self.send_keepalives(node, start),
             Event::JobDone { node, start, job } => self.job_done(node, start, job)?,
             Event::Store { request } => self.end_store_request(request),
             Event::Boot { node } => self.boot(node),
@@ -448,7 +454,10 @@ impl<C: Core> World<C> {
                 *frame = self.intercept(index, *link, frame.clone());
             }
             let mut captured = None;
-            if let Input::LinkFrame { link, frame } = &input {
+            // A keepalive has no header.
+            if let Input::LinkFrame { link, frame } = &input
+                && !frame.is_empty()
+            {
                 self.watch_frame(index, frame);
                 captured = self.plan.configuration.intruder.then(|| (*link, frame.clone()));
             }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only the disk survives a process's exit, crash or panic. The world owns the network and the schedule.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_core::{
     config::{BalanceMode, Endpoint, Listener, NodeConfig, PeerConfig},
@@ -109,6 +109,7 @@ pub(crate) struct Process<C> {
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) owners: BTreeMap<Socket, SocketOwner>,
     pub(crate) links: BTreeMap<LinkId, Socket>,
+    pub(crate) keepalive_links: BTreeSet<LinkId>,
     /// The open links of the intruder, which have no socket, each with the polls that it has survived.
     pub(crate) forged_links: BTreeMap<LinkId, u32>,
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
@@ -183,6 +184,7 @@ impl<C> Node<C> {
             core,
             inbox: VecDeque::new(),
             busy_until: now,
+            keepalive_links: BTreeSet::new(),
             deadline: Some(Monotonic::default()),
             owners: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -270,6 +272,7 @@ impl<C> Process<C> {
             }
             SocketOwner::Link(link) => {
                 self.links.remove(&link);
+                self.keepalive_links.remove(&link);
                 Some(Input::LinkDown { link })
             }
         }

@@ -6,7 +6,8 @@
 use kauri_core::{
     coverage,
     ids::{OperationId, RequestId},
-    io::{Effects, Exit, Input, Notice, Urgency},
+    io::{Effects, Exit, Input, KEEPALIVE, Notice, Urgency},
+    limits::{KEEPALIVE_AFTER, PING_INTERVAL},
     security::Verification,
 };
 
@@ -205,6 +206,7 @@ impl<C: Core> World<C> {
         if saw_fatal_error {
             checks.inside(self.check_exited(index, start))?;
         }
+        self.schedule_keepalives(index, start, cost);
         self.reached(index, points);
         if left > 0 {
             self.schedule_turn(index, now + cost);
@@ -221,6 +223,23 @@ impl<C: Core> World<C> {
             checks.inside(self.check_rollout(index)).map_err(|failure| failure.at(now))?;
         }
         Ok(())
+    }
+
+    fn schedule_keepalives(&mut self, node: usize, start: u32, turn: Span) {
+        let mut after = Span(KEEPALIVE_AFTER.as_nanos() as u64);
+        while after < turn {
+            self.schedule.after(after, Event::Keepalive { node, start });
+            after += Span(PING_INTERVAL.as_nanos() as u64);
+        }
+    }
+
+    pub(super) fn send_keepalives(&mut self, index: usize, start: u32) {
+        let node = &self.nodes[index];
+        let is_running = node.starts == start && node.paused_until <= self.schedule.now();
+        let Some(process) = node.process.as_ref().filter(|_| is_running) else { return };
+        for link in &process.keepalive_links {
+            self.network.send(process.links[link], vec![KEEPALIVE.into()], &mut self.schedule, &mut self.fault_effects);
+        }
     }
 
     pub(super) fn observe(&mut self, index: usize, depth: Depth) -> Result<(), Failure> {
@@ -335,6 +354,9 @@ impl<C: Core> World<C> {
         let process = self.nodes[index].process.as_mut().expect("the node is running");
         for send in effects.peer_sends.drain(..) {
             if let Some(socket) = process.links.get(&send.link) {
+                if send.keeps_alive {
+                    process.keepalive_links.insert(send.link);
+                }
                 self.network.send(*socket, send.slices, &mut self.schedule, &mut self.fault_effects);
             }
         }

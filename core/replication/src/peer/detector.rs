@@ -5,7 +5,7 @@
 //! and its echo came back. A pair is up only while such proofs are fresh.
 //!
 //! An echo waits for a turn of each node, so under load it is late long before either falls silent. A peer whose frames
-//! still arrive therefore gets more time for it.
+//! or keepalives still arrive therefore gets more time for it.
 //!
 //! Invariants: a node acts on its own observation only (nothing one peer says about another enters here), and Raft's
 //! safety never depends on whether a peer counts as up. A wrong decision costs only an election.
@@ -203,6 +203,14 @@ impl Detector {
             && pair.prove(now, &echo)
         {
             self.changes.push(LivenessChange::Up(node));
+        }
+    }
+
+    /// A keepalive of this peer arrived. It ends a silence, but is no echo: a peer whose core hangs still goes down.
+    pub fn handle_keepalive(&mut self, now: Monotonic, node: NodeId) {
+        self.observe(now);
+        if let Some(pair) = self.pairs.get_mut(&node) {
+            pair.silent_since = now;
         }
     }
 

@@ -73,7 +73,11 @@ impl Peers {
                 echo: None,
                 received: Default::default(),
             };
-            effects.peer_sends.push(PeerSend { link, slices: frame.finish(&header).into_iter().collect() });
+            effects.peer_sends.push(PeerSend {
+                link,
+                slices: frame.finish(&header).into_iter().collect(),
+                keeps_alive: false,
+            });
         }
     }
 

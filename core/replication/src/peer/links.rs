@@ -212,6 +212,7 @@ impl Outgoing {
     }
 
     pub(super) fn written(&mut self, bytes: usize) {
+        // The driver also reports its keepalives, which were never counted.
         self.unsent_bytes = self.unsent_bytes.saturating_sub(bytes);
     }
 

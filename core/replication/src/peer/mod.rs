@@ -756,7 +756,9 @@ impl Peers {
                     .zip(frames)
                     .flat_map(|(number, frame)| frame.finish(&Header { number, ..header }))
                     .collect();
-                effects.peer_sends.push(PeerSend { link, slices });
+                // Version 0.1 would close a link that carries a keepalive.
+                let keeps_alive = lane == Lane::Raft && self.level >= FeatureLevel::SECOND;
+                effects.peer_sends.push(PeerSend { link, slices, keeps_alive });
             }
             for lane in Lane::ALL {
                 if let Some(link) = peer.outgoing[lane.index()].dial(now.monotonic, &mut self.ids) {

@@ -89,6 +89,10 @@ impl Peers {
     /// Handles a received frame. Returns whether it freed room in a send window.
     pub(super) fn link_frame(&mut self, now: Now, link: LinkId, frame: Bytes) -> bool {
         let result = match self.incoming.get(&link) {
+            Some(Incoming::Open(open)) if frame.is_empty() && open.lane == Lane::Raft => {
+                self.detector.handle_keepalive(now.monotonic, open.node);
+                Ok(false)
+            }
             Some(&incoming) => self.handle_frame(now, link, incoming, frame),
             None => match self.dialled(link) {
                 Some((node, lane)) => {

@@ -172,6 +172,19 @@ fn starved_nodes_keep_their_leaders() {
 }
 
 #[test]
+fn keepalives_cover_long_turns_but_not_a_hung_core() {
+    let with_turns_of = |milliseconds: u32| {
+        let fault = format!("at 10s slow-node node=leader:orders-0 factor={milliseconds} for=8s");
+        let text = text("", &fault).replace("node count=3", "node count=3 turn=1ms input=1us");
+        let measured = experiment::measure(&text.parse().unwrap(), Span::milliseconds(200));
+        assert_eq!(measured.outcome.failure, None);
+        measured
+    };
+    assert_between(&with_turns_of(700), "elections", 0.0, 0.0);
+    assert_between(&with_turns_of(3_000), "elections", 1.0, 100.0);
+}
+
+#[test]
 fn a_request_timeout_may_be_shorter_than_the_usual_wait_of_a_fetch() {
     let mut plan = plan("", "");
     plan.behaviour.request_timeout = Some(Span::milliseconds(500));

@@ -225,9 +225,11 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
                     self.out.peer_dials.push(PeerDial { link, node: Some(peer.node), address: peer.address });
                 }
             }
-            self.out
-                .peer_sends
-                .extend(self.up.iter().map(|link| PeerSend { link: *link, slices: frame(now.wall.0 as u64) }));
+            self.out.peer_sends.extend(self.up.iter().map(|link| PeerSend {
+                link: *link,
+                slices: frame(now.wall.0 as u64),
+                keeps_alive: false,
+            }));
         }
         std::mem::swap(effects, &mut self.out);
     }

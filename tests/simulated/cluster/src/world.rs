@@ -447,7 +447,7 @@ impl World {
                 self.input(id, Input::LinkDown { link: dial.link });
             }
         }
-        for PeerSend { link, slices } in effects.peer_sends {
+        for PeerSend { link, slices, .. } in effects.peer_sends {
             let Some(&(to, to_link)) = self.links.get(&(id, link)) else { continue };
             let bytes = Bytes::from(slices.concat());
             self.input(id, Input::LinkWritten { link, bytes: bytes.len() });
