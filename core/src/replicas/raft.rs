@@ -232,7 +232,7 @@ impl Replicas {
     /// `pauses_partitions`, a topic partition gets no entries until [`Self::resume_apply`].
     pub(crate) fn next_committed(&mut self, id: GroupId, pauses_partitions: bool) -> Result<Vec<Entry>, PoisonEntry> {
         let Some(replica) = self.replicas.get_mut(&id) else { return Ok(Vec::new()) };
-        if pauses_partitions && replica.partition().is_some() {
+        if replica.partition().is_some() && (pauses_partitions || self.schedule.is_apply_paused(id)) {
             self.schedule.pause_apply(id);
             return Ok(Vec::new());
         }

@@ -17,6 +17,10 @@ use crate::{
     time::Monotonic,
 };
 
+/// A follower may have a backlog of 100 MB after a pause. Applying it at once would overrun the memory of tails, in a
+/// turn so long that peers would miss this node's echoes.
+const RESUMED_BYTES_PER_TURN: usize = 8 << 20;
+
 #[derive(Debug)]
 pub(crate) struct Schedule {
     marked: BTreeSet<GroupId>,
@@ -27,6 +31,8 @@ pub(crate) struct Schedule {
     writing: BTreeMap<WriteNumber, BTreeSet<GroupId>>,
     /// Groups whose apply is paused until segments are flushed.
     paused: BTreeSet<GroupId>,
+    /// The paused groups from this id on are resumed first.
+    resume_from: GroupId,
     tick: Duration,
     tick_at: Monotonic,
     ticks: u64,
@@ -36,7 +42,17 @@ impl Schedule {
     /// Starts with all `groups` marked.
     pub(super) fn new(now: Monotonic, tick: Duration, groups: impl Iterator<Item = GroupId>) -> Self {
         let (active, expiries, writing, paused) = Default::default();
-        Self { marked: groups.collect(), active, expiries, writing, paused, tick, tick_at: now + tick, ticks: 0 }
+        Self {
+            marked: groups.collect(),
+            active,
+            expiries,
+            writing,
+            paused,
+            resume_from: GroupId(0),
+            tick,
+            tick_at: now + tick,
+            ticks: 0,
+        }
     }
 
     pub(super) fn mark(&mut self, group: GroupId) {
@@ -71,8 +87,21 @@ impl Schedule {
         self.paused.insert(group);
     }
 
-    pub(super) fn resume_apply(&mut self) {
-        self.marked.append(&mut self.paused);
+    pub(super) fn is_apply_paused(&self, group: GroupId) -> bool {
+        self.paused.contains(&group)
+    }
+
+    /// Resumes paused groups in rotation, until they have [`RESUMED_BYTES_PER_TURN`] to apply.
+    pub(super) fn resume_apply(&mut self, unapplied_bytes: impl Fn(GroupId) -> usize) {
+        let mut bytes = 0;
+        while bytes < RESUMED_BYTES_PER_TURN
+            && let Some(&group) = self.paused.range(self.resume_from..).next().or(self.paused.first())
+        {
+            self.paused.remove(&group);
+            self.marked.insert(group);
+            self.resume_from = GroupId(group.0 + 1);
+            bytes += unapplied_bytes(group);
+        }
     }
 
     /// Whether a tick is due. If so, groups whose hibernation has expired become active.
@@ -166,7 +195,7 @@ impl Replicas {
     }
 
     pub(crate) fn resume_apply(&mut self) {
-        self.schedule.resume_apply();
+        self.schedule.resume_apply(|id| self.replicas.get(&id).map_or(0, |replica| replica.group.unapplied_bytes()));
     }
 
     /// Whether the replica leads, or may have stepped down without other components noticing yet. For assertions.
@@ -181,6 +210,16 @@ impl Replicas {
 mod tests {
     use super::*;
     use crate::limits::TICK;
+
+    #[test]
+    fn paused_groups_resume_a_few_at_a_time_and_none_starves() {
+        let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
+        for expected in [[1, 2], [3, 4], [1, 5]] {
+            (1..=5).for_each(|group| schedule.pause_apply(GroupId(group)));
+            schedule.resume_apply(|_| RESUMED_BYTES_PER_TURN / 2);
+            assert!(std::iter::from_fn(|| schedule.next_marked()).eq(expected.map(GroupId)));
+        }
+    }
 
     #[test]
     fn a_node_that_was_paused_ticks_once() {
