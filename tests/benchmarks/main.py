@@ -97,6 +97,9 @@ class Race:
             return
         for run in range(1 if once or self.options.quick else self.options.runs):
             for cluster in clusters[:: -1 if run % 2 else 1]:
+                # It is far behind the others, and its further runs would take a quarter of the race's time.
+                if run > 0 and cluster.name == KAFKA_FSYNC:
+                    continue
                 self.work.commands.clear()
                 self.record(title, cluster.name, workload(cluster, *arguments, **options))
 
