@@ -243,7 +243,7 @@ mod tests {
         let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
         schedule.pause_apply(GroupId(4));
         assert_eq!(schedule.next_deadline(), Monotonic(0) + TICK);
-        schedule.resume_apply();
+        schedule.resume_apply(|_| 0);
         assert_eq!((schedule.next_deadline(), schedule.next_marked()), (Monotonic(0), Some(GroupId(4))));
     }
 }
