@@ -150,7 +150,10 @@ impl<C: Core> World<C> {
             return Ok(());
         }
         let taken = node.turn_inputs(waiting);
-        let cost = node.turn_cost(taken);
+        let inputs = node.process.iter().flat_map(|process| process.inbox.iter().take(taken));
+        // A keepalive is not even decoded.
+        let keepalives = inputs.filter(|input| matches!(input, Input::LinkFrame { frame, .. } if frame.is_empty()));
+        let cost = node.turn_cost(taken - keepalives.count());
         self.fault_effects.add_if(waiting > 100, FaultEffect::Backlog);
         self.fault_effects.add_if(node.slow_factor > 1, FaultEffect::SlowNode);
         let process = node.process.as_mut().expect("the node is running");
