@@ -33,8 +33,10 @@ SUSTAINED_SECONDS = 60
 # Each node's share of the capped volume: half of a small cloud volume, so that two cores can reach it.
 CAP_BYTES_PER_SECOND = 60_000_000
 CAP_OPERATIONS_PER_SECOND = 1500
+RESTED_RUNS = 10
+REST_SECONDS = 60
 WARM_ROUNDS_MIN = 8
-WARM_SECONDS_MAX = 600
+WARM_SECONDS_MAX = 750
 
 
 def parse():
@@ -111,17 +113,28 @@ class Race:
                 self.results["versions"][cluster.name] = cluster.version()
             yield clusters
 
-    def warm_up(self, clusters, workloads):
+    def warm_up(self, clusters, workloads, between_rounds=lambda: None):
         """Repeats the workloads until Kafka's CPU per byte is level: three rounds in a row have gained under 5 %."""
         for cluster in clusters:
             costs, began = [], time.monotonic()
             while not costs or cluster.name == KAFKA and not self.options.quick and time.monotonic() - began < WARM_SECONDS_MAX:
                 costs.append(statistics.geometric_mean(workload(cluster)["server CPU", "s/GB"] for workload in workloads))
                 print(f"warming up {cluster.name}: {page.number(costs[-1])} s/GB after {time.monotonic() - began:.0f} s", flush=True)
+                between_rounds()
                 if len(costs) >= WARM_ROUNDS_MIN and min(costs[-3:]) > 0.95 * min(costs[:-3]):
                     break
             if cluster.name == KAFKA:
                 self.results["warming"].append({"nodes": len(cluster.nodes), "seconds": round(time.monotonic() - began), "costs": costs})
+
+    def rested_runs(self, cluster):
+        """Yields when a rest begins, so that the caller can use the time for another cluster."""
+        if not self.options.only.search(page.RESTED):
+            return
+        for _ in range(self.scaled(RESTED_RUNS)):
+            rested_at = time.monotonic() + self.scaled(REST_SECONDS)
+            yield
+            time.sleep(max(0, rested_at - time.monotonic()))
+            self.measure(page.RESTED, [cluster], self.many_producers, partitions=300, once=True)
 
     def kafka_protocol(self, clusters):
         work, scaled, seconds = self.work, self.scaled, self.scaled(RUN_SECONDS)
@@ -136,7 +149,10 @@ class Race:
             lambda cluster: work.java(cluster, scaled(3), "compression.type=lz4"),
             lambda cluster: work.librdkafka(cluster, scaled(50), True),
         ]
-        self.warm_up(clusters, warming)
+        rested = self.rested_runs(clusters[0])
+        self.warm_up(clusters, warming, between_rounds=lambda: next(rested, None))
+        # Kafka may be warm before all of these have run.
+        list(rested)
         # Otherwise the client compiles its code for a given rate during the first system's first run.
         work.java_latency(clusters[0], scaled(4))
         self.measure(page.JAVA, everybody, work.java, seconds)

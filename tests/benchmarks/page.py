@@ -14,6 +14,7 @@ PARTITIONS = "Java producer, 300 partitions"
 JAVA_READS = "Java producer and consumer"
 MANY = "16 Java producers"
 MANY_PARTITIONS = "16 Java producers, 300 partitions"
+RESTED = "16 Java producers, 300 partitions, after a minute of rest"
 MANY_READ = "16 Java producers, 3 consumer groups"
 MANY_READ_PARTITIONS = "16 Java producers, 3 consumer groups, 300 partitions"
 HOSTS = "Two nodes on each host, 16 Java producers, 12 partitions"
@@ -41,6 +42,8 @@ SUMMARY += [LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT, SUSTAINED_LARGE, SUSTAINED
 RATES = ["MB/s", "records/s"]
 COLOURS = {KAURI: "#1b7f5c", KAFKA: "#444444", KAFKA_FSYNC: "#999999"}
 NOTES = {
+    RESTED: "A false alarm makes the failure detector lenient for 30 s, which would spare a run that follows at once. "
+    "Kafka warms up between these runs, and the client is still warming too.",
     THROUGHPUT: "NATS has one stream instead of partitions, and its own client. A read from disk bypasses the page cache of this "
     "machine, but no cache of a server or a hypervisor.",
     BROKER_LZ4: "The producer does not compress, and the topic has `compression.type=lz4`.",
