@@ -718,7 +718,7 @@ impl Broker {
                     match self.replicas.take_origin(id, response.token, response.term) {
                         Some(ProposalOrigin::Produce(waiter)) => {
                             self.controller.count_produced(id, entry.data.len());
-                            let event = Event::Appended { part: waiter.part, outcome: response.response };
+                            let event = Event::appended(waiter.part, response.response);
                             self.waits.notify(waiter.request, event);
                         }
                         Some(ProposalOrigin::ShareGroups(number)) => {
@@ -726,7 +726,7 @@ impl Broker {
                                 host!(self, share_groups),
                                 now,
                                 number,
-                                response.response.map(drop),
+                                response.response.map(drop).map_err(|error| error.code()),
                             );
                         }
                         Some(ProposalOrigin::Cut(cut)) => {
@@ -770,10 +770,9 @@ impl Broker {
             ProposalOrigin::Nobody | ProposalOrigin::Cut(_) => {}
             // Return a retriable error even if the batch may still commit: an idempotent producer's retry is
             // deduplicated.
-            ProposalOrigin::Produce(waiter) => self.waits.notify(
-                waiter.request,
-                Event::Appended { part: waiter.part, outcome: Err(ErrorCode::NotLeaderOrFollower) },
-            ),
+            ProposalOrigin::Produce(waiter) => self
+                .waits
+                .notify(waiter.request, Event::appended(waiter.part, Err(ErrorCode::NotLeaderOrFollower.into()))),
 
             ProposalOrigin::Call(call) => self.cluster.on_call_result(call, result),
             ProposalOrigin::Liveness(node) => self.cluster.liveness_settled(node),

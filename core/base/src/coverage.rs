@@ -326,6 +326,8 @@ sites! {
         WalLoad = "wal-load",
         /// The seconds for which a mostly dead WAL file is kept.
         CopyDelay = "copy-delay",
+        /// The offsets whose keys a partition remembers for conditions. It is part of the format.
+        KeyWindow = "key-window",
     }
 }
 
@@ -341,6 +343,7 @@ impl Limit {
             Self::CheckpointRead | Self::CompactionRead | Self::SearchTurn | Self::TransferDelta => 4 << 10,
             Self::SegmentChunk | Self::TierObject => 4 << 10,
             Self::TierPage => 4,
+            Self::KeyWindow => 8,
             Self::TierBlock => 1 << 10,
             Self::TierCache => 128 << 10,
             Self::RaftMessage | Self::WalRead | Self::SegmentFlush => 8 << 10,

@@ -23,7 +23,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     Progress::Done(build_response(context, request, Some(broker)))
 }
 
-/// Builds the response. `broker` is `None` while the node has no metadata; then only the APIs are listed.
+/// Builds the response. `broker` is `None` while the node has no metadata; then no feature is finalized.
 pub(super) fn build_response(context: &RequestContext, request: ApiVersionsRequest, broker: Option<&Broker>) -> Reply {
     if let Err(error_code) = check(context, &request, broker) {
         return respond(context, &ApiVersionsResponse { error_code, ..Default::default() });
@@ -38,6 +38,9 @@ pub(super) fn build_response(context: &RequestContext, request: ApiVersionsReque
         for &(name, level) in FIXED_FEATURES {
             add_feature(&mut response, context, name, 0..=level, level);
         }
+    } else {
+        // The connection may outlast the start, and the SDK sends conditions only to a build that knows them.
+        add_feature(&mut response, context, KAURI_VERSION, FeatureLevel::FIRST.0..=FeatureLevel::NEWEST.0, 0);
     }
     respond(context, &response)
 }

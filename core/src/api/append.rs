@@ -8,11 +8,11 @@ use crate::{
     broker::{Broker, host},
     cluster::Refusal,
     coordinators::Write,
-    ids::{GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
+    ids::{FeatureLevel, GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
     limits::{BATCH_DETACHED_BYTES_MIN, BATCH_SHARED_BYTES_MIN},
     metadata::topic::MirrorState,
     participant::ProducerIdentity,
-    partition::{AppendOutcome, PartitionCommand, Rules, Valid},
+    partition::{AppendOutcome, Conditions, PartitionCommand, Rules, Valid},
     replicas::{Machine, Proposal, ProposalOrigin},
     replication::group::CHECKSUMMED_BYTES_MIN,
     requests::{Holder, Outcome, Unvalidated},
@@ -26,6 +26,8 @@ pub(crate) struct Produced<'a> {
     pub(crate) index: i32,
     pub(crate) records: Bytes,
     pub(crate) transactional_id: Option<&'a str>,
+    /// The request has acks=0.
+    pub(crate) silent: bool,
 }
 
 /// An idempotent batch that breaks the topic's present rules. It may be the retry of one that earlier rules admitted,
@@ -57,7 +59,7 @@ pub(crate) fn append(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    Produced { topic, index, records, transactional_id }: Produced<'_>,
+    Produced { topic, index, records, transactional_id, silent }: Produced<'_>,
     record_errors_max: usize,
     waiter: Waiter,
 ) -> Result<Option<PossibleRetry>, Refusal> {
@@ -78,8 +80,9 @@ pub(crate) fn append(
     }
     let wall = broker.network.wall(now);
     let idempotent = BatchHeader::parse(&records).ok().filter(|header| header.producer.id >= 0);
-    let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
-    let Valid { batch, max_timestamp, is_converted } = match (valid, idempotent) {
+    let unvalidated = Unvalidated { part: waiter.part, partition: index, records, rules };
+    let valid = broker.decompression.validate(context, wall, unvalidated);
+    let Valid { batch, max_timestamp, is_converted, conditions } = match (valid, idempotent) {
         (Err(invalid), Some(header)) if invalid.depends_on_rules() => {
             check_producer_id(broker, context, &header, transactional_id)?;
             // The barrier: a command without effect, which is applied after all earlier batches.
@@ -93,8 +96,17 @@ pub(crate) fn append(
     let batch = if is_converted { batch } else { detached_if_small(batch, context) };
     let header = BatchHeader::parse(&batch).expect("a validated batch has a valid header");
     check_producer_id(broker, context, &header, transactional_id)?;
-    let crc = (batch.len() >= CHECKSUMMED_BYTES_MIN).then(|| header.crc_of_whole(&batch));
-    let command = PartitionCommand::Append(batch);
+    // The batch's checksum gives that of the entry, unless conditions follow the batch there.
+    let has_crc = batch.len() >= CHECKSUMMED_BYTES_MIN && conditions == Conditions::None;
+    let crc = has_crc.then(|| header.crc_of_whole(&batch));
+    let command = match conditions {
+        Conditions::None => PartitionCommand::Append(batch),
+        Conditions::InHeaders => unreachable!("validation extracts the conditions"),
+        Conditions::Extracted(records) => {
+            check_conditions_allowed(broker, silent)?;
+            PartitionCommand::AppendIf { batch, records }
+        }
+    };
     let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
     let proposal = Proposal { correction: max_timestamp, crc, ..proposal };
     if !header.attributes.is_transactional() {
@@ -127,6 +139,17 @@ pub(crate) fn append(
         Write::Batch(proposal),
     );
     Ok(None)
+}
+
+fn check_conditions_allowed(broker: &Broker, silent: bool) -> Result<(), Refusal> {
+    let message = if broker.process.entry_level() < FeatureLevel::SECOND {
+        "conditions need feature level 2: upgrade all nodes, and run `kauri upgrade finalize`"
+    } else if silent {
+        "with acks=0 a producer would not learn of a conflict"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::explained(ErrorCode::InvalidRecord, message))
 }
 
 /// Copies a small batch, so that it does not keep a larger buffer alive. A tiny one that fills at least half of its

@@ -26,7 +26,7 @@ use crate::{
     ids::{LeaderEpoch, TopicId, Waiter},
     limits::RECORD_ERRORS_MAX,
     metadata::security::QuotaKey,
-    partition::{AppendOutcome, Rules},
+    partition::{AppendOutcome, Rules, Unmet},
     requests::Unvalidated,
     session::{CloseReason, Reply, Request},
     time::Now,
@@ -57,7 +57,7 @@ struct Pending {
 
 waits_for! {
     enum Event {
-        Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
+        Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode>, unmet: Option<Unmet> },
         Deadline,
     }
 }
@@ -91,7 +91,7 @@ pub(super) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool 
                 known.filter(|known| may_write(known.name.as_str())).map(|known| Rules::of(&known.configs))
             });
             converts |= rules.is_some_and(|rules| rules.converts(&header));
-            batches.extend(rules.map(|rules| Unvalidated { part, records, rules }));
+            batches.extend(rules.map(|rules| Unvalidated { part, partition: partition.index, records, rules }));
         }
     }
     // At a high level, even a small batch takes milliseconds to compress.
@@ -135,7 +135,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                 Some(error) => Err(Refusal::from(error)),
                 None => {
                     let records = partition.records.unwrap_or_default();
-                    let produced = Produced { topic: &topic.name, index: partition.index, records, transactional_id };
+                    let produced =
+                        Produced { topic: &topic.name, index: partition.index, records, transactional_id, silent };
                     append::append(broker, now, context, produced, record_errors_left, waiter)
                 }
             };
@@ -179,7 +180,16 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
-        Event::Appended { part, mut outcome } => {
+        Event::Appended { part, mut outcome, unmet } => {
+            if let Some(unmet) = unmet {
+                broker.clients.count_conflict(unmet.cause);
+                pending.explain(
+                    broker,
+                    context,
+                    part,
+                    Refusal { message: Some(unmet.to_string()), ..unmet.code().into() },
+                );
+            }
             if let Some(batch) = pending.possible_retries.remove(&part).filter(|_| outcome.is_ok()) {
                 outcome = batch.resolve(broker).map_err(|refusal| pending.explain(broker, context, part, refusal));
             }

@@ -11,17 +11,22 @@
 //! has decompressed [`DECOMPRESSED_TURN_BYTES`] in a turn, further requests with records wait for the next turn. A job
 //! starts only when the memory for its conversions is reserved. A batch whose conversion exceeds a budget is stored as
 //! it was sent, so no budget of conversions loses or refuses a record.
+//!
+//! Whoever validates a batch also takes its conditions out of it. That is never skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use kauri_protocol::records::{BatchHeader, Compression};
+use kauri_protocol::{
+    error::ErrorCode,
+    records::{BatchHeader, Compression},
+};
 
 use crate::{
     ids::{ConnectionId, OperationId},
     io::{Effects, Issuer, Job, JobOutput, OperationIds},
     limits::DECOMPRESSED_BYTES_MAX,
-    partition::{Invalid, Rules, Valid, validate, validate_import},
+    partition::{Conditions, Invalid, Rules, Valid, validate, validate_import},
     resources::Resources,
     session::{Request, RequestContext},
     time::Wall,
@@ -37,6 +42,10 @@ const DECOMPRESSED_TURN_BYTES: usize = 16 << 20;
 const CONVERTED_JOB_BYTES: usize = 16 << 20;
 /// The records that the shard itself converts in a turn: after a change of the topic, or for a client that has gone.
 const CONVERTED_TURN_BYTES: usize = 256 << 10;
+/// Once a turn has compressed this many bytes again to remove conditions, further requests wait for the next turn.
+const CONDITIONAL_TURN_BYTES: usize = 1 << 20;
+/// The shard's level of compression. A high one would hold up all partitions of the node.
+const FASTEST_LEVEL: i32 = 1;
 /// A conversion holds its records decompressed, compressed, and in their final allocation.
 const CONVERSION_COPIES: usize = 3;
 
@@ -45,6 +54,8 @@ const CONVERSION_COPIES: usize = 3;
 pub(crate) struct Unvalidated {
     /// The position of its partition in the request.
     pub(crate) part: u32,
+    /// The index of that partition in its topic.
+    pub(crate) partition: i32,
     pub(crate) records: Bytes,
     pub(crate) rules: Rules,
 }
@@ -67,6 +78,7 @@ pub(crate) struct Decompression {
     request: Validated,
     turn_bytes: usize,
     turn_converted_bytes: usize,
+    turn_conditional_bytes: usize,
     /// Jobs that only validate. Each connection has at most one job.
     queued: VecDeque<(ConnectionId, Job)>,
     /// Jobs that convert, with the memory that each may need. They have threads of their own, because one may take
@@ -100,16 +112,16 @@ impl Decompression {
         let (plain, expanded) = batches.iter().map(size).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1.max(it.1)));
         let job = Job::new(ids.next_id(Issuer::ValidationJob), move || {
             let (mut validated, mut refused_bytes, mut left) = (Validated::default(), 0, expanded);
-            for Unvalidated { part, records, rules } in batches {
+            for Unvalidated { part, partition, records, rules } in batches {
                 let (result, bytes) = validated.check(records, version, frame_bytes, rules, wall);
                 validated.decompressed_bytes += bytes;
                 let Ok(valid) = result else {
                     refused_bytes += bytes;
                     continue;
                 };
-                let result = valid.convert(rules, bytes, &mut left);
-                validated.converted_bytes +=
-                    result.iter().filter(|it| it.is_converted).map(|it| it.batch.len()).sum::<usize>();
+                let result = valid.extract_conditions(partition, rules, None);
+                let result = result.and_then(|valid| valid.convert(rules, bytes, &mut left));
+                validated.converted_bytes += result.as_ref().map_or(0, Valid::allocated_bytes);
                 validated.parts.insert(part, (rules, result));
             }
             // The shard charges these when it validates them again.
@@ -211,7 +223,7 @@ impl Decompression {
         &mut self,
         context: &RequestContext,
         wall: Wall,
-        Unvalidated { part, records, rules }: Unvalidated,
+        Unvalidated { part, partition, records, rules }: Unvalidated,
     ) -> Result<Valid, Invalid> {
         if let Some((applied, result)) = self.request.parts.remove(&part)
             && applied == (Rules { record_errors_max: applied.record_errors_max, ..rules })
@@ -226,10 +238,19 @@ impl Decompression {
         let (result, bytes) = self.request.check(records, context.version, context.frame_bytes, rules, wall);
         self.request.decompressed_bytes += bytes;
         self.turn_bytes = self.turn_bytes.saturating_add(bytes);
-        // A high level would hold up all partitions of the node.
-        let fastest = rules.compression.map(|(to, level)| (to, level.map(|_| 1)));
+        let valid = result?;
+        if valid.conditions == Conditions::InHeaders && bytes > 0 {
+            // A request starts with room, so a retry gets at least its first batch through.
+            if self.turn_conditional_bytes >= CONDITIONAL_TURN_BYTES {
+                let message = "the node is busy with the conditions of other batches: send this one again";
+                return Err(Invalid::new(ErrorCode::NotEnoughReplicas, message));
+            }
+            self.turn_conditional_bytes += bytes;
+        }
+        let valid = valid.extract_conditions(partition, rules, Some(FASTEST_LEVEL))?;
+        let fastest = rules.compression.map(|(to, level)| (to, level.map(|_| FASTEST_LEVEL)));
         let mut left = CONVERTED_TURN_BYTES - self.turn_converted_bytes;
-        let result = result?.convert(Rules { compression: fastest, ..rules }, length.max(bytes), &mut left);
+        let result = valid.convert(Rules { compression: fastest, ..rules }, length.max(bytes), &mut left);
         self.turn_converted_bytes = CONVERTED_TURN_BYTES - left;
         result
     }
@@ -242,7 +263,7 @@ impl Decompression {
 
     /// Whether a request with records may start in this turn.
     pub(crate) fn has_room(&self) -> bool {
-        self.turn_bytes < DECOMPRESSED_TURN_BYTES
+        self.turn_bytes < DECOMPRESSED_TURN_BYTES && self.turn_conditional_bytes < CONDITIONAL_TURN_BYTES
     }
 
     /// Whether a disconnected client's request may start. It cannot wait for another turn, so its limit is higher.
@@ -253,7 +274,9 @@ impl Decompression {
     /// Resets the budget. Returns whether it was exhausted, so that requests may be waiting.
     pub(crate) fn end_turn(&mut self) -> bool {
         let had_room = self.has_room();
-        (self.turn_bytes, self.turn_converted_bytes) = (0, 0);
+        self.turn_bytes = 0;
+        self.turn_converted_bytes = 0;
+        self.turn_conditional_bytes = 0;
         !had_room
     }
 }

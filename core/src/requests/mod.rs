@@ -25,6 +25,7 @@ pub(crate) use self::{
 use crate::{
     config::NodeConfig,
     ids::ConnectionId,
+    partition::UnmetCause,
     session::{CloseReason, SurplusReport},
 };
 
@@ -33,9 +34,31 @@ use crate::{
 pub(crate) struct Clients {
     unsupported_requests: UnsupportedRequests,
     work: Duration,
+    conflicts: Conflicts,
+}
+
+/// The conditional batches that were refused, by cause.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Conflicts {
+    pub(crate) key: u64,
+    pub(crate) partition: u64,
+    pub(crate) below_window: u64,
 }
 
 impl Clients {
+    pub(crate) fn count_conflict(&mut self, cause: UnmetCause) {
+        match cause {
+            UnmetCause::KeyChanged { .. } | UnmetCause::KeyInBatch => self.conflicts.key += 1,
+            UnmetCause::PartitionChanged { .. } => self.conflicts.partition += 1,
+            UnmetCause::BelowWindow { .. } => self.conflicts.below_window += 1,
+            UnmetCause::BeyondEnd { .. } => {}
+        }
+    }
+
+    pub(crate) fn conflicts(&self) -> Conflicts {
+        self.conflicts
+    }
+
     pub(crate) fn client_closed(&mut self, logger: &Logger, connection: ConnectionId, reason: CloseReason) {
         if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
             // Do not log these closes: clients keep reconnecting, and failed logins are already in the audit log.

@@ -27,6 +27,7 @@ const GROUP_SAMPLES_MAX: usize = 20_000;
 
 pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     measure_partitions(broker, now, families);
+    measure_conflicts(broker, families);
     measure_replicas(broker, families);
     measure_groups(broker, families);
     measure_share_groups(broker, families);
@@ -44,6 +45,19 @@ pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     broker.follower_fetch.measure(families);
     broker.repair.divergences().measure(broker.cluster.image(), families);
     families.push(broker.security.audit().measure());
+}
+
+fn measure_conflicts(broker: &Broker, families: &mut Vec<Family>) {
+    let counts = broker.clients.conflicts();
+    let mut conflicts = Family::new(
+        Counter,
+        "kauri_produce_conflicts_total",
+        "Batches that were refused because a condition was false.",
+    );
+    conflicts.add([("cause", "key".into())], counts.key as f64);
+    conflicts.add([("cause", "partition".into())], counts.partition as f64);
+    conflicts.add([("cause", "below_window".into())], counts.below_window as f64);
+    families.push(conflicts);
 }
 
 fn measure_partitions(broker: &Broker, now: Now, families: &mut Vec<Family>) {

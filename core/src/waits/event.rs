@@ -7,7 +7,7 @@ use crate::{
     ids::{LeaderEpoch, NodeId, Offset},
     log::segment::Batches,
     metadata::{MetadataOutcome, Refusal},
-    partition::AppendOutcome,
+    partition::{AppendError, AppendOutcome, Unmet},
     security::Verified,
     time::Wall,
 };
@@ -19,6 +19,8 @@ pub(crate) enum Event {
     Appended {
         part: u32,
         outcome: Result<AppendOutcome, ErrorCode>,
+        /// The condition that has caused the error, if any.
+        unmet: Option<Unmet>,
     },
     /// The partition's high watermark, read after a majority confirmed the leader (ReadIndex).
     Confirmed {
@@ -141,5 +143,12 @@ impl From<Refusal> for ControllerError {
     fn from(refusal: Refusal) -> Self {
         let is_node_removed = matches!(refusal, Refusal::NodeRemoved(_));
         Self { code: refusal.code(), message: refusal.to_string(), is_node_removed }
+    }
+}
+
+impl Event {
+    pub(crate) fn appended(part: u32, result: Result<AppendOutcome, AppendError>) -> Self {
+        let unmet = if let Err(AppendError::Unmet(unmet)) = result { Some(unmet) } else { None };
+        Self::Appended { part, outcome: result.map_err(AppendError::code), unmet }
     }
 }

@@ -6,6 +6,7 @@
 
 mod aborted;
 mod compactions;
+mod conditions;
 mod epochs;
 mod gaps;
 mod holds;
@@ -21,6 +22,7 @@ mod write_times;
 
 pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
+pub use conditions::{ConditionalRecord, KeyHash, Requirement, Unmet, UnmetCause};
 pub use epochs::LeaderEpochs;
 pub use gaps::{AbortScan, Gaps, Scanned};
 pub use holds::{CutId, Hold, Holds};
@@ -29,6 +31,6 @@ pub use losses::{Loss, Losses};
 pub use manifest::Manifest;
 pub use producers::{KnownProducer, Producers, SequenceCheck};
 pub use refused::RefusedBatches;
-pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState, ReplayStop, TierReplay};
-pub use validate::{Invalid, Rules, Valid, validate};
+pub use state::{AppendError, AppendOutcome, ApplyConfig, PartitionCommand, PartitionState, ReplayStop, TierReplay};
+pub use validate::{Conditions, Invalid, Rules, Valid, validate};
 pub use write_times::WriteTimes;

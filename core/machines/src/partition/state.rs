@@ -22,6 +22,7 @@ use super::{
     Aborted, AbortedIndex, Compactions, CutId, Gaps, Hold, Holds, Imported, LeaderEpochs, Loss, Losses, Manifest,
     Producers, SequenceCheck, WriteTimes,
     aborted::marker_batch,
+    conditions::{ConditionalRecord, KeyWindow, Unmet},
     share::{ShareCommand, ShareRanges, ShareStates, Span},
 };
 use crate::{
@@ -71,6 +72,8 @@ record! {
         RemoveLoss(Row) = 16,
         /// Turns a recorded loss into a gap. `aborted` replaces the pages of aborted transactions in it. From level 2.
         GiveUp { row: Row, aborted: Vec<Aborted> } = 17,
+        /// As `Append`, if the conditions hold. `records` has an element for each record of the batch. From level 2.
+        AppendIf { batch: Bytes, records: Vec<ConditionalRecord> } = APPEND_IF,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -93,6 +96,28 @@ pub struct AppendOutcome {
     pub imported: Imported,
 }
 
+/// Why a command had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendError {
+    Refused(ErrorCode),
+    Unmet(Unmet),
+}
+
+impl AppendError {
+    pub fn code(self) -> ErrorCode {
+        match self {
+            Self::Refused(code) => code,
+            Self::Unmet(unmet) => unmet.code(),
+        }
+    }
+}
+
+impl From<ErrorCode> for AppendError {
+    fn from(code: ErrorCode) -> Self {
+        Self::Refused(code)
+    }
+}
+
 /// The replicated state of one partition, without its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
@@ -113,14 +138,17 @@ pub struct PartitionState {
     holds: Holds,
     imported: Imported,
     manifest: Manifest,
-    /// These two are empty below feature level 2.
+    /// These three are empty below feature level 2.
     losses: Losses,
     gaps: Gaps,
+    window: KeyWindow,
 }
 
 /// The payload of these commands is the batches themselves, without a length before them.
 const APPEND: u8 = 1;
 const IMPORT: u8 = 8;
+/// This payload also begins with its batch, and the list of its records follows.
+const APPEND_IF: u8 = 18;
 
 impl PartitionCommand {
     /// The command kind for the entry header.
@@ -128,10 +156,13 @@ impl PartitionCommand {
         self.tag()
     }
 
-    /// The payload of the entry. A batch is not copied.
+    /// The payload of the entry. A batch without conditions is not copied.
     pub fn into_data(self) -> Bytes {
         if let Self::Append(batch) | Self::Import(batch) = self {
             return batch;
+        }
+        if let Self::AppendIf { batch, records } = self {
+            return [&batch[..], &records.to_bytes()].concat().into();
         }
         let mut out = Vec::new();
         self.encode_fields(&mut out);
@@ -140,7 +171,7 @@ impl PartitionCommand {
 
     /// Whether commands of this kind carry record batches. A node with a full disk refuses those batches.
     pub fn is_batch(kind: u8) -> bool {
-        matches!(kind, APPEND | IMPORT)
+        matches!(kind, APPEND | IMPORT | APPEND_IF)
     }
 
     /// How many records a command adds if it is accepted, by its kind and payload.
@@ -150,19 +181,34 @@ impl PartitionCommand {
 
     /// The batches in the payload of a command.
     pub fn batches(kind: u8, data: &Bytes) -> impl Iterator<Item = BatchView> + use<> {
-        Batches::new(if Self::is_batch(kind) { data.clone() } else { Bytes::new() }).map_while(Result::ok)
+        let count_max = if kind == APPEND_IF { 1 } else { usize::MAX };
+        Batches::new(if Self::is_batch(kind) { data.clone() } else { Bytes::new() })
+            .take(count_max)
+            .map_while(Result::ok)
     }
 
     pub fn decode(kind: u8, data: &Bytes) -> Result<Self, CodecError> {
         match kind {
             APPEND => return Ok(Self::Append(data.clone())),
             IMPORT => return Ok(Self::Import(data.clone())),
+            APPEND_IF => return Self::decode_append_if(data),
             _ => {}
         }
         let mut from = Decoder::new(data);
         let command = Self::decode_fields(kind, &mut from)?;
         from.finish()?;
         Ok(command)
+    }
+
+    fn decode_append_if(data: &Bytes) -> Result<Self, CodecError> {
+        let batch = Self::batches(APPEND_IF, data).next().ok_or(CodecError::Value("a conditional batch"))?;
+        let mut from = Decoder::new(&data[batch.bytes().len()..]);
+        let records: Vec<ConditionalRecord> = from.read()?;
+        from.finish()?;
+        if usize::try_from(batch.header().record_count) != Ok(records.len()) {
+            return Err(CodecError::Value("the records of a conditional batch"));
+        }
+        Ok(Self::AppendIf { batch: batch.bytes().clone(), records })
     }
 }
 
@@ -342,22 +388,28 @@ impl PartitionState {
         AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start, imported: self.imported }
     }
 
+    /// Whether the conditions of a batch would hold if it were applied now.
+    pub fn check_conditions(&self, records: &[ConditionalRecord]) -> Result<(), Unmet> {
+        self.window.check(self.next_offset, records)
+    }
+
     fn append(
         &mut self,
         entry: &Entry,
         batch: Bytes,
+        conditional: Option<&[ConditionalRecord]>,
         batches: &mut Vec<AppliedBatch>,
-    ) -> Result<AppendOutcome, ErrorCode> {
+    ) -> Result<AppendOutcome, AppendError> {
         let (_, config) = self.configured.expect("a leader puts a Configure ahead of its first batch");
         if let Some(error) = config.mirror.and_then(MirrorState::produce_error) {
-            return Err(error);
+            return Err(error.into());
         }
         // A follower's copy includes the entry's header, and the batch's own header is copied once more below.
-        let allocation_bytes = batch.len() + CommandHeader::BYTES_MAX + HEADER_BYTES;
+        let allocation_bytes = entry.data.len() + CommandHeader::BYTES_MAX + HEADER_BYTES;
         let view = BatchView::new(batch).expect("a leader proposes only batches that it has checked");
         let header = *view.header();
         if header.batch_bytes > config.message_bytes_max as usize {
-            return self.original_of(&header).ok_or(ErrorCode::MessageTooLarge);
+            return self.original_of(&header).ok_or(ErrorCode::MessageTooLarge.into());
         }
         let log_append_time = config.log_append_time.then_some(entry.header.stamp);
         let idempotent = header.producer.id >= 0;
@@ -367,8 +419,16 @@ impl PartitionState {
                 SequenceCheck::Duplicate { base_offset, log_append_time } => {
                     return Ok(self.outcome(base_offset, log_append_time));
                 }
-                SequenceCheck::Reject(error) => return Err(error),
+                SequenceCheck::Reject(error) => return Err(error.into()),
             }
+        }
+        // After the check for a duplicate, so that a retry does not conflict with its own first copy.
+        if let Some(records) = conditional {
+            self.check_conditions(records).map_err(AppendError::Unmet)?;
+            self.window.extend(self.next_offset, records.iter().map(|record| record.key));
+        } else {
+            // Nobody has read the keys of this batch, so it counts as a write to every key.
+            self.window = KeyWindow::default();
         }
         let base_offset = self.next_offset;
         let leader_epoch = LeaderEpoch::from_term(entry.term);
@@ -538,6 +598,7 @@ impl PartitionState {
         let page = if marker.is_commit { Vec::new() } else { self.aborted.insert(aborted, page_rows) };
         let batch = marker_batch(marker, entry.header.stamp, &page);
         self.epochs.wrote(leader_epoch, base_offset);
+        self.window.add_marker(base_offset);
         self.next_offset = base_offset.plus(1);
         Some(applied_at(&batch, base_offset, leader_epoch))
     }
@@ -577,7 +638,7 @@ fn markers_before(idle_before: Wall, now: Wall) -> Wall {
 }
 
 impl StateMachine for PartitionState {
-    type Response = Result<AppendOutcome, ErrorCode>;
+    type Response = Result<AppendOutcome, AppendError>;
     type Intent = Infallible;
 
     fn on_leader(&self) -> Vec<Infallible> {
@@ -590,11 +651,15 @@ impl StateMachine for PartitionState {
             .expect("a committed command decodes at this replica's feature level");
         match command {
             PartitionCommand::Append(batch) => {
-                let outcome = self.append(entry, batch, &mut out.batches);
+                let outcome = self.append(entry, batch, None, &mut out.batches);
+                out.respond(entry, outcome);
+            }
+            PartitionCommand::AppendIf { batch, records } => {
+                let outcome = self.append(entry, batch, Some(&records), &mut out.batches);
                 out.respond(entry, outcome);
             }
             PartitionCommand::Import(records) => {
-                let outcome = self.import(entry, records, &mut out.batches);
+                let outcome = self.import(entry, records, &mut out.batches).map_err(AppendError::from);
                 out.respond(entry, outcome);
             }
             PartitionCommand::Configure { version, config } => {
@@ -605,7 +670,7 @@ impl StateMachine for PartitionState {
             PartitionCommand::ExpireProducers { before } => self.expire_producers(before, entry.header.stamp),
             PartitionCommand::AdvanceLogStart { to } => {
                 if to > self.next_offset {
-                    out.respond(entry, Err(ErrorCode::OffsetOutOfRange));
+                    out.respond(entry, Err(ErrorCode::OffsetOutOfRange.into()));
                     return;
                 }
                 self.advance_log_start(to);
@@ -630,7 +695,7 @@ impl StateMachine for PartitionState {
             }
             PartitionCommand::RemoveLoss(row) => self.losses.remove(&row),
             PartitionCommand::GiveUp { row, aborted } => {
-                let outcome = self.give_up(&row, aborted);
+                let outcome = self.give_up(&row, aborted).map_err(AppendError::from);
                 out.respond(entry, outcome);
             }
             PartitionCommand::Hold(cut) => {
@@ -645,7 +710,7 @@ impl StateMachine for PartitionState {
             PartitionCommand::ImportShares { groups, seen } => {
                 let log = Span::new(self.log_start, self.next_offset);
                 let result = groups.iter().try_for_each(|group| self.shares.import(group, seen, log));
-                out.respond(entry, result.map(|()| self.outcome(log.end, None)));
+                out.respond(entry, result.map(|()| self.outcome(log.end, None)).map_err(AppendError::from));
             }
             PartitionCommand::Share(commands) => {
                 let log = Span::new(self.log_start, self.next_offset);
@@ -681,6 +746,7 @@ impl StateMachine for PartitionState {
         if self.level >= FeatureLevel::SECOND {
             self.losses.encode(out);
             self.gaps.encode(out);
+            self.window.encode(out);
         }
     }
 
@@ -703,6 +769,7 @@ impl StateMachine for PartitionState {
             manifest: from.read()?,
             losses: if level >= FeatureLevel::SECOND { from.read()? } else { Losses::default() },
             gaps: if level >= FeatureLevel::SECOND { from.read()? } else { Gaps::default() },
+            window: if level >= FeatureLevel::SECOND { from.read()? } else { KeyWindow::default() },
         };
         state.find_first_unstable();
         let ends = [
@@ -759,7 +826,7 @@ mod tests {
     ) -> (Option<Result<AppendOutcome, ErrorCode>>, Vec<AppliedBatch>) {
         let mut out = ApplyOutput::default();
         state.apply(entry, &mut out);
-        (out.responses.pop().map(|response| response.response), out.batches)
+        (out.responses.pop().map(|response| response.response.map_err(AppendError::code)), out.batches)
     }
 
     fn idempotent(epoch: i16, base_sequence: i32) -> Producer {

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use kauri_base::{
+    ids::Offset,
     limits::{BATCH_BYTES_MAX, RECORD_ERRORS_MAX},
     time::Wall,
 };
@@ -13,14 +14,23 @@ use kauri_protocol::{
     crc,
     error::ErrorCode,
     messages::produce::BatchIndexAndErrorMessage,
-    records::{BatchError, BatchHeader, BatchView, Compression, RecordSummary, TimestampType},
+    records::{
+        BatchError, BatchHeader, BatchView, Compression, RecordSummary, TimestampType,
+        condition::{Condition, ConditionError},
+    },
     wire::Str,
 };
 
+use super::{ConditionalRecord, KeyHash, Requirement};
 use crate::metadata::TopicConfigs;
 
 /// The timestamp of records that have none.
 const NO_TIMESTAMP: i64 = -1;
+/// The most records in a batch with conditions. Each takes up to 17 bytes in the Raft entry, however well it compresses.
+const CONDITIONAL_RECORDS_MAX: i32 = 1 << 16;
+/// A batch with conditions is decompressed whole. It may take `max.message.bytes` then, within these bounds.
+const CONDITIONAL_BYTES_MIN: usize = 4 << 20;
+const CONDITIONAL_BYTES_MAX: usize = 16 << 20;
 
 /// The topic settings that batches are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +55,18 @@ pub struct Valid {
     pub batch: Bytes,
     /// The largest timestamp of the batch's records, if it differs from the one in the header.
     pub max_timestamp: Option<i64>,
-    /// `batch` is a new allocation with the topic's compression.
+    /// `batch` is a new allocation, with the topic's compression or without its conditions.
     pub is_converted: bool,
+    pub conditions: Conditions,
+}
+
+/// Where the conditions of a batch are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Conditions {
+    None,
+    /// The batch may not be proposed before [`Valid::extract_conditions`].
+    InHeaders,
+    Extracted(Vec<ConditionalRecord>),
 }
 
 /// Why a batch is refused.
@@ -119,12 +139,74 @@ pub fn validate(
     if header.attributes.timestamp_type() == TimestampType::LogAppendTime {
         return invalid(ErrorCode::InvalidTimestamp, "only the broker stamps batches with its own time");
     }
-    let newest = validate_records(&view, rules, wall, budget_bytes)?;
-    let max_timestamp = (newest != header.max_timestamp).then_some(newest);
-    Ok(Valid { batch: records, max_timestamp, is_converted: false })
+    validate_records(&view, rules, wall, budget_bytes)
+}
+
+/// The condition of a record that was sent to `partition`, or why it has none.
+fn requirement(condition: Result<Condition, ConditionError>, partition: i32) -> Result<Requirement, String> {
+    match condition.map_err(|error| error.to_string())? {
+        Condition::Always => Ok(Requirement::Nothing),
+        Condition::KeyUnchanged(named) | Condition::PartitionUnchanged(named) if named.partition != partition => {
+            Err(format!("its condition names partition {}, but it was sent to partition {partition}", named.partition))
+        }
+        Condition::KeyUnchanged(named) => Ok(Requirement::KeyUnchanged(Offset(named.offset))),
+        Condition::PartitionUnchanged(named) => Ok(Requirement::PartitionUnchanged(Offset(named.offset))),
+    }
 }
 
 impl Valid {
+    /// The memory that it holds beside its request.
+    pub fn allocated_bytes(&self) -> usize {
+        let batch_bytes = if self.is_converted { self.batch.len() } else { 0 };
+        match &self.conditions {
+            Conditions::Extracted(records) => batch_bytes + size_of_val(&records[..]),
+            Conditions::None | Conditions::InHeaders => batch_bytes,
+        }
+    }
+
+    /// Takes the conditions out of the records, so that whoever copies a record does not meet a stale one. The batch
+    /// keeps its compression, at `level`.
+    pub fn extract_conditions(self, partition: i32, rules: Rules, level: Option<i32>) -> Result<Self, Invalid> {
+        if self.conditions != Conditions::InHeaders {
+            return Ok(self);
+        }
+        let view = BatchView::new(self.batch).expect("a validated batch has a valid header");
+        let limit_bytes = rules.message_bytes_max.clamp(CONDITIONAL_BYTES_MIN, CONDITIONAL_BYTES_MAX);
+        let too_large = || {
+            let message = format!(
+                "a batch with conditions may have {CONDITIONAL_RECORDS_MAX} records and {limit_bytes} bytes before \
+                 compression, and must fit max.message.bytes when it is compressed again: send smaller batches"
+            );
+            Invalid::new(ErrorCode::MessageTooLarge, message)
+        };
+        if view.header().record_count > CONDITIONAL_RECORDS_MAX || view.bytes().len() > limit_bytes {
+            return Err(too_large());
+        }
+        let mut records = Vec::new();
+        let mut refusal = None;
+        let result = view.without_conditions(level, limit_bytes, |key, condition| {
+            if refusal.is_some() {
+                return;
+            }
+            match requirement(condition, partition) {
+                Ok(requires) => records.push(ConditionalRecord { key: KeyHash::of(key), requires }),
+                Err(reason) => refusal = Some(format!("record {} of the batch is refused: {reason}", records.len())),
+            }
+        });
+        if let Some(message) = refusal {
+            return Err(Invalid::new(ErrorCode::InvalidRecord, message));
+        }
+        match result {
+            Ok(batch) if batch.len() <= rules.message_bytes_max => {
+                // The copy has no spare capacity, which no budget would count.
+                let batch = Bytes::copy_from_slice(&batch);
+                Ok(Self { batch, is_converted: true, conditions: Conditions::Extracted(records), ..self })
+            }
+            Ok(_) | Err(BatchError::OverLimit { .. } | BatchError::TooLarge) => Err(too_large()),
+            Err(error) => Err(Invalid::new(ErrorCode::InvalidRecord, error.to_string())),
+        }
+    }
+
     /// Gives the batch the topic's compression. As in Kafka, `max.message.bytes` applies to the result too.
     ///
     /// `cost_bytes` is taken from `budget_bytes`, and must cover what [`validate`] decompressed. If the budget is too
@@ -151,17 +233,18 @@ impl Valid {
     }
 }
 
-/// Validates every record, and returns the largest timestamp.
-fn validate_records(view: &BatchView, rules: Rules, wall: Wall, budget_bytes: &mut usize) -> Result<i64, Invalid> {
+fn validate_records(view: &BatchView, rules: Rules, wall: Wall, budget_bytes: &mut usize) -> Result<Valid, Invalid> {
     let limit = *budget_bytes;
     let is_compressed = view.header().attributes.compression() != Ok(Compression::None);
     let mut left = limit;
     let mut newest = NO_TIMESTAMP;
+    let mut has_conditions = false;
     let mut wrong = 0;
     let mut code = ErrorCode::InvalidRecord;
     let mut named = Vec::new();
     let result = view.validate_records(&mut left, |record| {
         newest = newest.max(record.timestamp);
+        has_conditions |= record.has_condition;
         let Some((error, reason)) = rules.refuse(record, is_compressed, wall) else { return };
         wrong += 1;
         if error == ErrorCode::InvalidTimestamp {
@@ -187,7 +270,12 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, budget_bytes: &m
         }
     }
     let Some(BatchIndexAndErrorMessage { batch_index, batch_index_error_message: Some(reason) }) = named.first() else {
-        return Ok(newest);
+        return Ok(Valid {
+            batch: view.bytes().clone(),
+            max_timestamp: (newest != view.header().max_timestamp).then_some(newest),
+            is_converted: false,
+            conditions: if has_conditions { Conditions::InHeaders } else { Conditions::None },
+        });
     };
     let count = view.header().record_count;
     let message = format!("{wrong} of {count} records cannot be taken. Record {batch_index}: {reason}");
@@ -249,7 +337,7 @@ impl Invalid {
         self.code == ErrorCode::MessageTooLarge || !self.records.is_empty()
     }
 
-    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
     }
 }

@@ -10,6 +10,7 @@
 mod batch;
 mod builder;
 mod compression;
+pub mod condition;
 mod failure;
 mod header;
 mod legacy;

@@ -140,7 +140,9 @@ pub(super) struct Parts<'a> {
     pub(super) offset_delta: i32,
     pub(super) key: Option<&'a [u8]>,
     pub(super) value: Option<&'a [u8]>,
-    headers: &'a [u8],
+    /// The bytes from the attributes to the end of the value.
+    pub(super) before_headers: &'a [u8],
+    pub(super) headers: &'a [u8],
     header_count: usize,
 }
 
@@ -149,6 +151,7 @@ impl<'a> Parts<'a> {
     pub(super) fn read(body: &mut &'a [u8]) -> Result<Self, BatchError> {
         let length = varint::read_i32(body)?;
         let mut record = take(body, i64::from(length))?;
+        let whole = record;
         let rest = &mut record;
         // The attributes of a record have no meaning yet.
         take(rest, 1)?;
@@ -156,6 +159,7 @@ impl<'a> Parts<'a> {
         let offset_delta = varint::read_i32(rest)?;
         let key = nullable(rest)?;
         let value = nullable(rest)?;
+        let before_headers = &whole[..whole.len() - rest.len()];
         let count = varint::read_i32(rest)?;
         let headers = *rest;
         let header_count =
@@ -167,7 +171,7 @@ impl<'a> Parts<'a> {
         if !rest.is_empty() {
             return Err(BatchError::TrailingBytes { count: rest.len() });
         }
-        Ok(Self { timestamp_delta, offset_delta, key, value, headers, header_count })
+        Ok(Self { timestamp_delta, offset_delta, key, value, before_headers, headers, header_count })
     }
 }
 
@@ -191,7 +195,7 @@ impl Iterator for RecordIter {
     }
 }
 
-fn header<'a>(rest: &mut &'a [u8]) -> Result<(&'a [u8], Option<&'a [u8]>), BatchError> {
+pub(super) fn header<'a>(rest: &mut &'a [u8]) -> Result<(&'a [u8], Option<&'a [u8]>), BatchError> {
     let length = varint::read_i32(rest)?;
     let key = take(rest, i64::from(length))?;
     Ok((key, nullable(rest)?))

@@ -83,7 +83,7 @@ impl BatchView {
 }
 
 /// A batch of uncompressed `records` with the compression of `header`. Sets its length and its checksum.
-fn encode(header: BatchHeader, level: Option<i32>, records: &[u8]) -> Result<Vec<u8>, BatchError> {
+pub(super) fn encode(header: BatchHeader, level: Option<i32>, records: &[u8]) -> Result<Vec<u8>, BatchError> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + records.len());
     bytes.resize(HEADER_BYTES, 0);
     header.attributes.compression()?.compress_at(level, records, &mut bytes)?;

@@ -4,7 +4,10 @@
 
 use std::io::BufRead;
 
-use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::BodyVisitor, varint};
+use super::{
+    BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::BodyVisitor,
+    condition::CONDITION_PREFIX, varint,
+};
 
 /// How far a decompressor can run ahead of the reader: the size of the largest LZ4 block.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
@@ -17,6 +20,8 @@ pub struct RecordSummary {
     /// The producer's timestamp.
     pub timestamp: i64,
     pub has_key: bool,
+    /// The name of a header begins with [`CONDITION_PREFIX`].
+    pub has_condition: bool,
     /// The record's uncompressed length, excluding its length field.
     pub bytes: usize,
 }
@@ -120,10 +125,10 @@ impl<B: BufRead> Fields<B> {
         if headers < 0 {
             return Err(BatchError::InvalidRecordLength { length: headers.into() });
         }
+        let mut has_condition = false;
         for _ in 0..headers {
             // Each header takes at least two bytes, so the body's length bounds this loop.
-            let key_length = self.varint_i32()?;
-            self.skip(key_length)?;
+            has_condition |= self.skip_header_name()?;
             self.skip_nullable()?;
         }
         if i64::try_from(before - self.left) != Ok(length) {
@@ -132,7 +137,7 @@ impl<B: BufRead> Fields<B> {
         let timestamp = base_timestamp
             .checked_add(timestamp_delta)
             .ok_or(BatchError::InvalidTimestamp { base: base_timestamp, delta: timestamp_delta })?;
-        Ok(RecordSummary { index: offset_delta, timestamp, has_key, bytes: before - self.left })
+        Ok(RecordSummary { index: offset_delta, timestamp, has_key, has_condition, bytes: before - self.left })
     }
 
     fn buffer(&mut self) -> Result<&[u8], BatchError> {
@@ -182,6 +187,19 @@ impl<B: BufRead> Fields<B> {
         let value = self.varint()?;
         // Java's consumer throws on a varint longer than five bytes, even if the value fits into 32 bits.
         i32::try_from(value).ok().filter(|_| before - self.left <= 5).ok_or(BatchError::InvalidVarint)
+    }
+
+    /// Returns whether the name begins with [`CONDITION_PREFIX`]. It may span chunks, so this compares byte by byte.
+    fn skip_header_name(&mut self) -> Result<bool, BatchError> {
+        let mut length = self.varint_i32()?;
+        for expected in CONDITION_PREFIX {
+            if length <= 0 || self.buffer()?.first() != Some(expected) {
+                return self.skip(length).map(|()| false);
+            }
+            self.consume(1)?;
+            length -= 1;
+        }
+        self.skip(length).map(|()| true)
     }
 
     /// Skips a nullable byte string. Returns false if it is null.

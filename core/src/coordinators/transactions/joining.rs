@@ -240,7 +240,7 @@ impl Coordinators {
     fn fail_write(&mut self, waits: &mut Waits, write: Write, error: ErrorCode) {
         match write {
             Write::Batch(Proposal { owner: ProposalOrigin::Produce(Waiter { request, part }), .. }) => {
-                waits.notify(request, Event::Appended { part, outcome: Err(error) });
+                waits.notify(request, Event::appended(part, Err(error.into())));
             }
             Write::Batch(_) => unreachable!("only producers send batches"),
             Write::Offsets { waiter: Waiter { request, part }, .. } => {

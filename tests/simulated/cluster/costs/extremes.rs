@@ -55,6 +55,9 @@ static BATCHES: Payloads = LazyLock::new(|| {
         ("a compressed value", batch(Compression::Zstd, 1, &vec![0; DECOMPRESSED_BYTES], 0)),
         ("compressed headers", batch(Compression::Zstd, 1, b"", DECOMPRESSED_BYTES / 2)),
         ("compressed records", batch(Compression::Zstd, 2048, &[0; DECOMPRESSED_BYTES / 2048], 0)),
+        ("many conditions", conditional_batch(1 << 16, b"", b"*")),
+        ("a condition on a compressed value", conditional_batch(1, &vec![0; DECOMPRESSED_BYTES], b"0:0")),
+        ("long malformed conditions", conditional_batch(1024, b"", &[b'9'; 3000])),
         ("batches far apart", spaced(1 << 42, 0)),
         ("many gaps", spaced(1 << 32, 0)),
         ("sparse batches", spaced(1 << 31, i32::MAX - 1)),
@@ -171,6 +174,14 @@ fn null(request: Request, site: &Site) -> Request {
 pub(super) fn batch(compression: Compression, records: usize, value: &[u8], headers: usize) -> Bytes {
     let (mut builder, headers) = (BatchBuilder::new(compression), vec![(&[][..], None); headers]);
     (0..records).for_each(|_| _ = builder.append(TIME, Some(b"key"), Some(value), &headers).unwrap());
+    builder.build(Producer::default()).unwrap()
+}
+
+fn conditional_batch(records: usize, value: &[u8], condition: &[u8]) -> Bytes {
+    let mut builder = BatchBuilder::new(Compression::Zstd);
+    for _ in 0..records {
+        builder.append(TIME, Some(b"key"), Some(value), &[(b"kauri.if.key.unchanged", Some(condition))]).unwrap();
+    }
     builder.build(Producer::default()).unwrap()
 }
 

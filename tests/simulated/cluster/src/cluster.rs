@@ -8,6 +8,7 @@ mod checkpoints;
 mod client;
 mod compaction;
 mod compatibility;
+mod conditions;
 mod copies;
 mod creations;
 mod crowd;

@@ -145,3 +145,21 @@ fn lower_and_unknown_feature_levels_are_rejected() {
     }
     assert_eq!(world.level(), NEW);
 }
+
+#[test]
+fn conditions_are_refused_until_the_upgrade_is_finalized() {
+    let write = |world: &mut World| {
+        world.run_for(std::time::Duration::from_secs(1));
+        let leader = world.run_until_led(super::client::GROUP);
+        let connection = world.connect(leader);
+        world.produce(connection, super::conditions::if_unchanged(&["a"], "0:4")).error_code
+    };
+    let mut world = World::old();
+    for node in 1..=3 {
+        world.install(node, false);
+    }
+    assert_eq!(write(&mut world), ErrorCode::InvalidRecord);
+    assert_eq!(world.finalize(), ErrorCode::None);
+    assert_eq!(write(&mut world), ErrorCode::None);
+    assert_eq!(write(&mut world), ErrorCode::OffsetOutOfRange);
+}
