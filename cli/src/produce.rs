@@ -150,7 +150,7 @@ pub(super) fn write_failure(topic: &str, error: WriteError) -> Failure {
         WriteError::Line { number, error } => ProduceError::Line { number, error }.into(),
         WriteError::Record { number, error } => match error {
             Error::Send(error) => ProduceError::NotSent { number, error }.into(),
-            Error::Produce(error) => ProduceError::NotWritten { number, error }.into(),
+            Error::Produce(error) | Error::Conflict(error) => ProduceError::NotWritten { number, error }.into(),
             error => error.into(),
         },
         WriteError::NotDescribed(error) => Failure::Topic { action: "found", topic, error },

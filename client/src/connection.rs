@@ -13,7 +13,7 @@ use kauri_protocol::{
     header::{RequestHeader, ResponseHeader},
     messages::{
         ApiVersionsRequest, ApiVersionsResponse, DeleteTopicsRequest, FindCoordinatorRequest, LeaveGroupRequest,
-        Message, OffsetFetchRequest, Request, Response,
+        Message, OffsetFetchRequest, Request, Response, update_features::KAURI_VERSION,
     },
     schema::Versions,
     wire::{EncodeError, Reader, Str, Uuid, Writer},
@@ -31,6 +31,9 @@ pub(crate) enum ConnectionError {
     #[error("the broker and this client have no version of ApiVersions in common")]
     NoCommonVersion,
 }
+
+/// The first feature level of Kauri with conditional append.
+const CONDITIONS_LEVEL: i16 = 2;
 
 /// Why a request cannot be sent on this connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +68,8 @@ pub(crate) struct Connection {
     versions: Option<BTreeMap<ApiKey, Versions>>,
     /// Whether the current fetch session has a topic without an id.
     fetches_by_name: bool,
+    /// The broker checks or refuses the condition of a record. Others would store the record in any case.
+    knows_conditions: bool,
 }
 
 #[derive(Debug)]
@@ -137,7 +142,14 @@ fn older_form(request: &Request, version: i16) -> Option<Request> {
 
 impl Connection {
     pub(crate) fn new(client_id: Str) -> Self {
-        Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None, fetches_by_name: false }
+        Self {
+            client_id,
+            next_correlation: 0,
+            waiting: VecDeque::new(),
+            versions: None,
+            fetches_by_name: false,
+            knows_conditions: false,
+        }
     }
 
     /// The first frame of the connection.
@@ -152,6 +164,10 @@ impl Connection {
 
     pub(crate) fn is_ready(&self) -> bool {
         self.versions.is_some()
+    }
+
+    pub(crate) fn ignores_conditions(&self) -> bool {
+        self.is_ready() && !self.knows_conditions
     }
 
     /// The number of requests that await a response.
@@ -297,6 +313,8 @@ impl Connection {
             Some((api, Versions { min: range.min_version, max: range.max_version }))
         });
         self.versions = Some(versions.collect());
+        let level = response.supported_features.iter().find(|feature| &*feature.name == KAURI_VERSION);
+        self.knows_conditions = level.is_some_and(|level| level.max_version >= CONDITIONS_LEVEL);
         Ok(Received::Ready)
     }
 

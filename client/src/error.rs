@@ -78,6 +78,8 @@ pub enum Error {
     Send(SendError),
     /// A record entered the send buffer and was not acknowledged.
     Produce(ProduceFailure),
+    /// A record's condition does not hold. The record is not stored, and its transaction, if any, has aborted.
+    Conflict(ProduceFailure),
     /// `failed` records or acknowledgements have failed since the last flush.
     Flush {
         /// At least 1.
@@ -124,6 +126,8 @@ pub enum ErrorKind {
     AlreadyExists,
     /// This record cannot be written or read. Others can.
     InvalidRecord,
+    /// A record's condition does not hold. Read on, and decide again.
+    Conflict,
     /// The send buffer is full. Try again, or wait for room.
     BufferFull,
     /// The log does not have the offset. Seek to another one.
@@ -172,7 +176,8 @@ impl Error {
     /// How a program should react. Match on this rather than on the variants, several of which share each kind.
     pub fn kind(&self) -> ErrorKind {
         use ErrorKind as Kind;
-        if let Some(code) = self.code() {
+        // For a record, this code has another meaning.
+        if let Some(code) = self.code().filter(|code| *code != ErrorCode::OffsetOutOfRange || !self.is_about_record()) {
             let is_abort = matches!(self, Self::Transaction(error) if !error.is_fatal());
             return match kind_of_code(code) {
                 Kind::Unavailable if is_abort => Kind::Aborted,
@@ -181,7 +186,9 @@ impl Error {
             };
         }
         match self {
-            Self::Config(_) | Self::Send(SendError::InvalidPartition(_)) => Kind::Config,
+            Self::Config(_) | Self::Send(SendError::InvalidPartition(_) | SendError::ConditionWithoutAcks) => {
+                Kind::Config
+            }
             Self::Connect { .. }
             | Self::Advertised { .. }
             | Self::Start { .. }
@@ -199,7 +206,7 @@ impl Error {
             Self::Send(SendError::QueueFull) => Kind::BufferFull,
             Self::Send(SendError::NoTransaction)
             | Self::Transaction(TransactionError::Aborted | TransactionError::TimedOut) => Kind::Aborted,
-            Self::Produce(failure) => kind_of_failure(failure),
+            Self::Produce(failure) | Self::Conflict(failure) => kind_of_failure(failure),
             Self::Transaction(TransactionError::Record(failure)) => match kind_of_failure(failure) {
                 Kind::Unavailable => Kind::Aborted,
                 kind => kind,
@@ -256,6 +263,7 @@ impl Error {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Produce(ProduceFailure { reason: FailureReason::Refused { error, .. }, .. })
+            | Self::Conflict(ProduceFailure { reason: FailureReason::Refused { error, .. }, .. })
             | Self::Partition(PartitionError {
                 error: ConsumeError::Refused(error) | ConsumeError::Start(OffsetError::Refused(error)),
                 ..
@@ -275,10 +283,21 @@ impl Error {
         }
     }
 
+    fn is_about_record(&self) -> bool {
+        matches!(
+            self,
+            Self::Produce(_) | Self::Conflict(_) | Self::Flush { .. } | Self::Transaction(TransactionError::Record(_))
+        )
+    }
+
     /// The advice to append, unless the message already has some.
     fn advice(&self) -> Option<&'static str> {
         Some(match (self, self.kind()) {
             (Self::Flush { .. }, _) => return None,
+            (_, ErrorKind::Conflict) => "read on, and decide again",
+            (Self::Produce(_), _) if self.code() == Some(ErrorCode::OffsetOutOfRange) => {
+                "read on, and look for the record"
+            }
             (Self::Connect { .. }, _) => "check the address and that a broker runs there",
             (Self::Advertised { .. }, _) => "configure the brokers to advertise addresses that this client can reach",
             (Self::Send(SendError::RecordTooLarge { .. }), _) => {
@@ -347,7 +366,11 @@ fn ends_with_its_transaction(code: ErrorCode) -> bool {
 
 fn kind_of_failure(failure: &ProduceFailure) -> ErrorKind {
     match &failure.reason {
+        _ if failure.is_conflict() => ErrorKind::Conflict,
+        // Without idempotence, a retry may have met its own first copy, whose response was lost.
+        FailureReason::Refused { error: ErrorCode::OffsetOutOfRange, .. } => ErrorKind::Unavailable,
         FailureReason::Refused { error, .. } => kind_of_code(*error),
+        FailureReason::ConditionUnsupported => ErrorKind::Unsupported,
         FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } => ErrorKind::NotFound,
         FailureReason::TimedOut { .. } | FailureReason::SequenceLost(_) => ErrorKind::Unavailable,
         FailureReason::Unsendable(error) => kind_of_call(error),
@@ -407,7 +430,7 @@ impl fmt::Display for Error {
                 )
             }
             Self::Send(error) => write!(f, "{error}"),
-            Self::Produce(error) => write!(f, "{error}"),
+            Self::Produce(error) | Self::Conflict(error) => write!(f, "{error}"),
             Self::Flush { failed, last } => {
                 write!(f, "{failed} record(s) failed since the last flush; the last one: {last}")
             }
@@ -433,6 +456,21 @@ impl fmt::Debug for Error {
 
 impl std::error::Error for Error {}
 
+impl From<ProduceFailure> for Error {
+    fn from(failure: ProduceFailure) -> Self {
+        if failure.is_conflict() { Self::Conflict(failure) } else { Self::Produce(failure) }
+    }
+}
+
+impl From<TransactionError> for Error {
+    fn from(error: TransactionError) -> Self {
+        match error {
+            TransactionError::Record(failure) if failure.is_conflict() => Self::Conflict(failure),
+            error => Self::Transaction(error),
+        }
+    }
+}
+
 macro_rules! from {
     ($($variant:ident($error:ty),)*) => {$(
         impl From<$error> for Error {
@@ -447,11 +485,9 @@ from! {
     Acknowledge(AcknowledgeError),
     Access(AccessError),
     Send(SendError),
-    Produce(ProduceFailure),
     Partition(PartitionError),
     Group(GroupError),
     Commit(CommitError),
     Offset(OffsetError),
-    Transaction(TransactionError),
     Admin(AdminError),
 }

@@ -86,7 +86,10 @@ mod tokio;
 pub use bytes::Bytes;
 pub use kauri_protocol::{
     error::ErrorCode,
-    records::{Compression, Header, Headers},
+    records::{
+        Compression, Header, Headers,
+        condition::{CONDITION_PREFIX, Position},
+    },
     topic::{TOPIC_NAME_BYTES_MAX, is_topic_name_character},
     wire::{Str, Uuid},
 };

@@ -70,7 +70,8 @@ impl Writer<'_> {
             for line in group.map_err(WriteError::Input)? {
                 number += 1;
                 match self.send(producer, &mut partitions, number, &line).await {
-                    Ok(delivery) => waiting.push_back((number, delivery)),
+                    Ok(None) => {}
+                    Ok(Some(delivery)) => waiting.push_back((number, delivery)),
                     // Whoever goes on from this line relies on those before it.
                     Err(failure) => return confirm_all(producer, &mut waiting).await.and(Err(failure)),
                 }
@@ -82,14 +83,14 @@ impl Writer<'_> {
         confirm_all(producer, &mut waiting).await
     }
 
-    /// `partitions` caches the topic's number of partitions.
+    /// Returns `None` if the record is already confirmed. `partitions` caches the topic's number of partitions.
     async fn send(
         &self,
         producer: &Client,
         partitions: &mut usize,
         number: u64,
         line: &[u8],
-    ) -> Result<Delivery, WriteError> {
+    ) -> Result<Option<Delivery>, WriteError> {
         let parsed = match &self.syntax {
             Syntax::Json => Line::from_json(line, self.encoder.parts()),
             Syntax::Text { key_separator } => Line::from_text(line, key_separator.as_deref()),
@@ -111,7 +112,15 @@ impl Writer<'_> {
             self.check(partition, partitions).await?;
             new = new.partition(partition);
         }
-        producer.send(self.topic, new).enqueue().await.map_err(|error| WriteError::Record { number, error })
+        let mut names = record.headers.iter().map(|(name, _)| name).chain(self.headers.iter().map(|(name, _)| name));
+        let sending = producer.send(self.topic, new);
+        let result = if names.any(|name| name.as_bytes().starts_with(kauri_client::CONDITION_PREFIX)) {
+            // No later line is written after a conflict.
+            sending.await.map(|_| None)
+        } else {
+            sending.enqueue().await.map(Some)
+        };
+        result.map_err(|error| WriteError::Record { number, error })
     }
 
     /// Refuses a partition that the topic does not have: the producer would wait for somebody to add it.

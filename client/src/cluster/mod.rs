@@ -399,6 +399,11 @@ impl Cluster {
         Uuid(*seed.derive("id", moment.as_flattened()).expose().first_chunk().expect("a digest exceeds 16 bytes"))
     }
 
+    /// Whether the broker is connected, and would store a record without looking at its condition.
+    pub(crate) fn ignores_conditions(&self, node: i32) -> bool {
+        self.connection_to(node).is_some_and(|id| self.links[&id].connection.ignores_conditions())
+    }
+
     /// The API version negotiated with a connected broker.
     pub(crate) fn version_at(&self, target: Target, api: ApiKey) -> Option<i16> {
         let Route::To(endpoint) = target.into() else { return None };

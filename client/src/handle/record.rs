@@ -3,6 +3,7 @@
 //! Invariant: borrowed bytes are copied once, into their batch, or twice if the record has to wait for buffer space.
 
 use bytes::Bytes;
+use kauri_protocol::records::condition::{ANY_POSITION, IF_KEY_UNCHANGED, IF_PARTITION_UNCHANGED, Position};
 
 use crate::{
     Error, Result,
@@ -158,6 +159,27 @@ impl<'a> NewRecord<'a> {
         Self { partition: Some(partition), ..self }
     }
 
+    /// Stores the record only if no record with its key lies at or after `read`. Otherwise it fails with
+    /// [`Error::Conflict`]. Take the offset from [`Subscription::position`](crate::Subscription::position), in the key's
+    /// [partition](crate::partition_of_key). Apache Kafka lacks conditions, so there it fails without being sent.
+    #[must_use]
+    pub fn if_key_unchanged(self, read: Position) -> Self {
+        self.header(IF_KEY_UNCHANGED, read.to_string())
+    }
+
+    /// As [`NewRecord::if_key_unchanged`], but the record must get exactly this partition and offset. Await its result
+    /// before you send one for the next offset, which would also be stored behind a rival's record.
+    #[must_use]
+    pub fn if_partition_unchanged(self, read: Position) -> Self {
+        self.partition(read.partition).header(IF_PARTITION_UNCHANGED, read.to_string())
+    }
+
+    /// Stores a record with a key in any case. Unlike a plain record, it causes no conflicts for other keys.
+    #[must_use]
+    pub fn unconditional(self) -> Self {
+        self.header(IF_KEY_UNCHANGED, ANY_POSITION)
+    }
+
     /// Passes the record to `send`. Returns the result, and the size of key and value in bytes.
     pub(super) fn offer<R>(&self, topic: &str, send: impl FnOnce(ProducerRecord<'_>) -> R) -> Result<(R, usize)> {
         let mut headers: Vec<RecordHeader<'_>> = Vec::with_capacity(self.headers.len());
@@ -195,6 +217,24 @@ macro_rules! record_methods {
         /// Milliseconds since 1970. The default is the time when the record enters the send buffer.
         pub fn timestamp(mut self, milliseconds: i64) -> Self {
             self.record = self.record.take().map(|record| record.timestamp(milliseconds));
+            self
+        }
+
+        /// See [`NewRecord::if_key_unchanged`](crate::NewRecord::if_key_unchanged).
+        pub fn if_key_unchanged(mut self, read: crate::Position) -> Self {
+            self.record = self.record.take().map(|record| record.if_key_unchanged(read));
+            self
+        }
+
+        /// See [`NewRecord::if_partition_unchanged`](crate::NewRecord::if_partition_unchanged).
+        pub fn if_partition_unchanged(mut self, read: crate::Position) -> Self {
+            self.record = self.record.take().map(|record| record.if_partition_unchanged(read));
+            self
+        }
+
+        /// See [`NewRecord::unconditional`](crate::NewRecord::unconditional).
+        pub fn unconditional(mut self) -> Self {
+            self.record = self.record.take().map(crate::NewRecord::unconditional);
             self
         }
 

@@ -40,7 +40,7 @@ use self::{
     identity::IdentityState,
     partition::{Attempt, Partition},
     partitioner::Sticky,
-    record::Unpartitioned,
+    record::{Unpartitioned, has_condition},
     results::{Accepted, Finished, Results, Written},
 };
 use crate::{
@@ -172,6 +172,9 @@ impl Producer {
         }
         if let Some(partition) = record.partition.filter(|partition| *partition < 0) {
             return Err(SendError::InvalidPartition(partition));
+        }
+        if self.config.acks == Acks::None && has_condition(record.headers) {
+            return Err(SendError::ConditionWithoutAcks);
         }
         if !self.topics.contains_key(record.topic) {
             self.learn_topic(now, record.topic);
@@ -487,8 +490,9 @@ impl Producer {
         self.note(now, slot);
     }
 
-    /// Sends at most one request per broker. Returns whether it sent any.
+    /// Sends at most one request per broker. Returns whether it sent or failed any batch.
     fn send_due(&mut self, now: Now) -> bool {
+        let mut any = false;
         let mut plans: BTreeMap<i32, Plan> = BTreeMap::new();
         let slots: Vec<Slot> = self.due.range(self.turn..).chain(self.due.range(..self.turn)).copied().collect();
         for slot in slots {
@@ -519,6 +523,14 @@ impl Producer {
             {
                 continue;
             }
+            if partition.has_conditions() && self.cluster.ignores_conditions(leader) {
+                let gone = partition.fail_conditional(&mut self.results);
+                gone.into_iter().for_each(|identity| self.identity.give_up(identity));
+                self.note(now, slot);
+                // Other batches may wait behind those.
+                any = true;
+                continue;
+            }
             let plan = plans.entry(leader).or_default();
             if plan.bytes >= self.config.request_bytes {
                 continue;
@@ -530,7 +542,6 @@ impl Producer {
             self.note(now, slot);
             self.turn = slot + 1;
         }
-        let mut any = false;
         for (node, plan) in plans {
             if plan.batches.is_empty() {
                 continue;

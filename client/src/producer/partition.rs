@@ -7,6 +7,9 @@
 //!
 //! Brokers accept any sequence number from an unknown producer. So the first batch under an identity, or after a long
 //! silence, is sent alone: if it were refused, the next batch would be accepted out of order.
+//!
+//! Records with conditions have batches of their own. Nothing is sent behind one, because a conflict is an ordinary
+//! result, and would leave a gap in the sequence numbers.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,7 +22,7 @@ use kauri_protocol::{
 
 use super::{
     config::ProducerConfig,
-    record::{FailureReason, Outcome, ProduceFailure, RecordHeader, SendId},
+    record::{FailureReason, Outcome, ProduceFailure, RecordHeader, SendId, has_condition},
     results::{Accepted, Finished, Results, Written},
 };
 use crate::{
@@ -68,6 +71,7 @@ struct Open {
     charge: usize,
     /// Whether the batch is ready to send, full or not.
     due: bool,
+    is_conditional: bool,
 }
 
 #[derive(Debug)]
@@ -94,6 +98,7 @@ struct Batch {
     overtaken: bool,
     /// An earlier batch was certainly not written, so the broker will refuse this batch's sequence number.
     follows_gap: bool,
+    is_conditional: bool,
     last_error: String,
 }
 
@@ -104,6 +109,8 @@ pub(super) struct Partition {
     kind: BatchKind,
     open: Option<Open>,
     queue: VecDeque<Batch>,
+    /// How many batches of the queue have conditions.
+    conditional_batches: usize,
     in_flight: usize,
     in_flight_node: Option<i32>,
     identity: Option<ProducerIdAndEpoch>,
@@ -127,7 +134,49 @@ pub(super) struct Missing {
     pub(super) responses: usize,
 }
 
+impl From<Open> for Batch {
+    fn from(open: Open) -> Self {
+        Self {
+            content: Content::Fresh(open.builder),
+            records: open.records,
+            created: open.created,
+            charge: open.charge,
+            call: None,
+            attempts: 0,
+            may_be_written: false,
+            overtaken: false,
+            follows_gap: false,
+            is_conditional: open.is_conditional,
+            last_error: String::new(),
+        }
+    }
+}
+
 impl Batch {
+    /// Divides the records of this batch, which is encoded as `bytes`.
+    fn halves(&self, bytes: &Bytes, config: &ProducerConfig) -> Result<[Open; 2], BatchError> {
+        let mut decoded = BatchView::new(bytes.clone())?.records(usize::MAX)?;
+        let mut half = |records: &[Accepted], charge: usize| -> Result<Open, BatchError> {
+            let mut builder = BatchBuilder::new(config.compression);
+            for record in decoded.by_ref().take(records.len()) {
+                let record = record?;
+                let headers = Vec::from_iter(record.headers.iter());
+                let headers = Vec::from_iter(headers.iter().map(|header| (&header.key[..], header.value.as_deref())));
+                builder.append(record.timestamp, record.key.as_deref(), record.value.as_deref(), &headers)?;
+            }
+            Ok(Open {
+                builder,
+                records: records.to_vec(),
+                created: self.created,
+                charge,
+                due: true,
+                is_conditional: self.is_conditional,
+            })
+        };
+        let (first, second) = self.records.split_at(self.records.len() / 2);
+        Ok([half(first, self.charge / 2)?, half(second, self.charge.div_ceil(2))?])
+    }
+
     fn is_sequenced(&self) -> bool {
         matches!(self.content, Content::Sequenced { .. })
     }
@@ -141,6 +190,7 @@ impl Partition {
             kind,
             open: None,
             queue: VecDeque::new(),
+            conditional_batches: 0,
             in_flight: 0,
             in_flight_node: None,
             identity: None,
@@ -167,7 +217,10 @@ impl Partition {
         headers: &[RecordHeader<'_>],
         bytes: usize,
     ) -> Result<usize, BatchError> {
-        if self.open.as_ref().is_some_and(|open| open.builder.len() + bytes > config.batch_bytes) {
+        let is_conditional = has_condition(headers);
+        let fits =
+            |open: &Open| open.builder.len() + bytes <= config.batch_bytes && open.is_conditional == is_conditional;
+        if !self.open.as_ref().is_none_or(fits) {
             self.seal();
         }
         let mut charge = RECORD_OVERHEAD_BYTES;
@@ -182,6 +235,7 @@ impl Partition {
                     created: now.monotonic,
                     charge: 0,
                     due: config.linger.is_zero(),
+                    is_conditional,
                 })
             }
         };
@@ -202,18 +256,8 @@ impl Partition {
     /// Closes the open batch and queues it.
     fn seal(&mut self) {
         let Some(open) = self.open.take() else { return };
-        self.queue.push_back(Batch {
-            content: Content::Fresh(open.builder),
-            records: open.records,
-            created: open.created,
-            charge: open.charge,
-            call: None,
-            attempts: 0,
-            may_be_written: false,
-            overtaken: false,
-            follows_gap: false,
-            last_error: String::new(),
-        });
+        self.conditional_batches += usize::from(open.is_conditional);
+        self.queue.push_back(open.into());
     }
 
     /// Makes the open batch due without lingering.
@@ -311,7 +355,7 @@ impl Partition {
         }
         let may_pipeline = !config.is_idempotent()
             || self.last_acknowledged.is_some_and(|at| now.monotonic.since(at) < ACKNOWLEDGEMENT_AGE_MAX);
-        alone || (may_pipeline && self.in_flight < config.in_flight_max)
+        alone || (may_pipeline && !self.has_conditions() && self.in_flight < config.in_flight_max)
     }
 
     /// The node that has batches in flight. Sending to another node could reorder them.
@@ -424,6 +468,10 @@ impl Partition {
             }
             Attempt::Refused { error, message, has_newer_leader } => {
                 batch.may_be_written |= !proves_absence(error);
+                // The broker looks for a duplicate first, and a late copy has the same conflict.
+                if error == ErrorCode::OffsetOutOfRange && batch.is_conditional && self.identity.is_some() {
+                    batch.may_be_written = false;
+                }
                 batch.last_error = error.to_string();
                 self.refused(now, config, at, error, message, has_newer_leader, results);
             }
@@ -461,10 +509,54 @@ impl Partition {
                     .for_each(|batch| batch.follows_gap = true);
                 self.back_off(now, config);
             }
+            ErrorCode::OffsetOutOfRange | ErrorCode::InvalidRecord if self.may_split(at) => {
+                self.split(at, config, results);
+            }
             _ if error.is_retriable() && has_newer_leader => {}
             _ if error.is_retriable() => self.back_off(now, config),
             _ => self.fail(at, FailureReason::Refused { error, message }, results),
         }
+    }
+
+    /// Whether some records of a refused batch may still be stored. In a transaction, one failure aborts them all.
+    fn may_split(&self, at: usize) -> bool {
+        let batch = &self.queue[at];
+        batch.is_conditional && batch.records.len() > 1 && !batch.may_be_written && self.kind == BatchKind::Plain
+    }
+
+    /// Replaces a refused batch by its halves, so that in the end each record has a result of its own.
+    fn split(&mut self, at: usize, config: &ProducerConfig, results: &mut Results) {
+        let batch = &self.queue[at];
+        let Content::Sequenced { bytes, producer } = &batch.content else {
+            unreachable!("a refused batch was encoded")
+        };
+        match batch.halves(bytes, config) {
+            Ok([first, second]) => {
+                // No batch was sent behind this one, so its sequence numbers are free again.
+                if self.identity.is_some() {
+                    self.next_sequence = producer.base_sequence;
+                }
+                self.queue[at] = first.into();
+                self.queue.insert(at + 1, second.into());
+                self.conditional_batches += 1;
+            }
+            Err(error) => self.fail(at, error.into(), results),
+        }
+    }
+
+    pub(super) fn has_conditions(&self) -> bool {
+        self.conditional_batches > 0 || self.open.as_ref().is_some_and(|open| open.is_conditional)
+    }
+
+    /// Fails all records with conditions, after `may_send` returned true. Returns the producer id and epoch if they must
+    /// be replaced.
+    pub(super) fn fail_conditional(&mut self, results: &mut Results) -> Option<ProducerIdAndEpoch> {
+        assert_eq!(self.in_flight, 0, "a partition with conditions sends one batch at a time");
+        self.seal();
+        while let Some(at) = self.queue.iter().position(|batch| batch.is_conditional) {
+            self.fail(at, FailureReason::ConditionUnsupported, results);
+        }
+        self.drop_identity_if_unused()
     }
 
     /// Fails the batches behind a sequence gap if a retry could duplicate or reorder them. The others are retried.
@@ -530,6 +622,7 @@ impl Partition {
 
     fn finish(&mut self, at: usize, outcome: Result<Written, ProduceFailure>, results: &mut Results) {
         let batch = self.queue.remove(at).expect("the index of the batch to finish is within the queue");
+        self.conditional_batches -= usize::from(batch.is_conditional);
         results.push(Finished {
             topic: self.topic.clone(),
             partition: self.index,
@@ -570,7 +663,8 @@ impl Partition {
 fn proves_absence(error: ErrorCode) -> bool {
     matches!(
         error,
-        ErrorCode::CorruptMessage
+        ErrorCode::OffsetOutOfRange
+            | ErrorCode::CorruptMessage
             | ErrorCode::UnknownTopicOrPartition
             | ErrorCode::MessageTooLarge
             | ErrorCode::InvalidTopicException
@@ -600,6 +694,40 @@ fn proves_absence(error: ErrorCode) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_conflict_fails_only_its_own_record_and_leaves_no_gap() {
+        let config = ProducerConfig::default();
+        let now = Now::default();
+        let mut results = Results::default();
+        let mut partition = Partition::new(Str::from("t"), 0, BatchKind::Plain);
+        let headers: [RecordHeader<'_>; 1] = [(b"kauri.if.key.unchanged", Some(b"0:0"))];
+        for key in 0..5u8 {
+            partition.append(now, &config, SendId(key.into()), 0, Some(&[key]), None, &headers, 40).unwrap();
+        }
+        let mut stored = Vec::new();
+        while !partition.is_empty() {
+            let bytes = partition.encode(Some(ProducerIdAndEpoch { id: 7, epoch: 0 }), &mut results).unwrap();
+            partition.sent(CallId(0), 1);
+            assert!(!partition.may_send(now, &config), "nothing follows a conditional batch");
+            let batch = BatchView::new(bytes).unwrap();
+            assert_eq!(batch.header().producer.base_sequence as usize, stored.len());
+            let keys = Vec::from_iter(batch.records(usize::MAX).unwrap().map(|record| record.unwrap().key.unwrap()[0]));
+            let attempt = if keys.contains(&3) {
+                Attempt::Refused { error: ErrorCode::OffsetOutOfRange, message: None, has_newer_leader: false }
+            } else {
+                stored.extend(keys);
+                Attempt::Written(Written { base_offset: None, append_time: None })
+            };
+            partition.complete_attempt(now, &config, CallId(0), attempt, &mut results);
+        }
+        assert_eq!(stored, [0, 1, 2, 4]);
+        for record in 0..5 {
+            let (id, result, _) = results.take().unwrap();
+            assert_eq!(id, SendId(record));
+            assert_eq!(result.is_err_and(|failure| failure.is_conflict()), record == 3);
+        }
+    }
 
     #[test]
     fn sequence_numbers_wrap() {

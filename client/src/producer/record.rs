@@ -1,12 +1,20 @@
 //! The records, results and errors of a producer.
 
 use bytes::Bytes;
-use kauri_protocol::{error::ErrorCode, records::BatchError, wire::Str};
+use kauri_protocol::{
+    error::ErrorCode,
+    records::{BatchError, condition::CONDITION_PREFIX},
+    wire::Str,
+};
 
 use crate::connection::RequestError;
 
 /// A header of a record: key and value.
 pub type RecordHeader<'a> = (&'a [u8], Option<&'a [u8]>);
+
+pub(super) fn has_condition(headers: &[RecordHeader<'_>]) -> bool {
+    headers.iter().any(|(name, _)| name.starts_with(CONDITION_PREFIX))
+}
 
 /// A record to be written; its bytes are copied once, into the batch.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,6 +55,9 @@ pub enum SendError {
     /// The record names a negative partition.
     #[error("{0} is not a valid partition")]
     InvalidPartition(i32),
+    /// The producer gets no responses, so it could not report a conflict.
+    #[error("a record with a condition cannot be sent with acks=0")]
+    ConditionWithoutAcks,
     /// No transaction is open. If it has failed, the commit reports the reason.
     #[error("no transaction is open, or it has failed")]
     NoTransaction,
@@ -87,6 +98,14 @@ pub struct ProduceFailure {
     pub outcome: Outcome,
     /// Why the producer stopped trying.
     pub reason: FailureReason,
+}
+
+impl ProduceFailure {
+    /// Whether the record's condition does not hold, and no copy of the record is stored.
+    pub fn is_conflict(&self) -> bool {
+        self.outcome == Outcome::NotWritten
+            && matches!(self.reason, FailureReason::Refused { error: ErrorCode::OffsetOutOfRange, .. })
+    }
 }
 
 /// The cause of a [`ProduceFailure`].
@@ -131,6 +150,9 @@ pub enum FailureReason {
     /// The record's batch cannot be encoded or compressed.
     #[error(transparent)]
     Batch(#[from] BatchError),
+    /// The record has a condition, and its broker is Apache Kafka or Kauri 0.1.
+    #[error("the broker would ignore the record's condition: conditions need Kauri 0.2 or later")]
+    ConditionUnsupported,
     /// The producer stopped before the record had a result.
     #[error("the producer was closed")]
     Closed,

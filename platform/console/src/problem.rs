@@ -62,7 +62,7 @@ impl From<Error> for Problem {
             ErrorKind::AccessDenied if error.code().is_none() => StatusCode::UNAUTHORIZED,
             ErrorKind::AccessDenied => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
-            ErrorKind::AlreadyExists => StatusCode::CONFLICT,
+            ErrorKind::AlreadyExists | ErrorKind::Conflict => StatusCode::CONFLICT,
             ErrorKind::Unavailable | ErrorKind::BufferFull | ErrorKind::Closed => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };

@@ -68,6 +68,11 @@ pub(super) async fn produce(visit: Visit, Path(topic): Path<String>, Json(body):
         serde_json::from_str(body).map(|only| vec![only])
     };
     let records: Vec<Record> = records.map_err(|error| Problem::bad(error.to_string()))?;
+    let mut headers = records.iter().flat_map(|record| &record.headers);
+    if records.len() > 1 && headers.any(|header| header.key.as_bytes().starts_with(kauri_client::CONDITION_PREFIX)) {
+        // One status could not say that some are stored and others are not.
+        return Err(Problem::bad("send a record with a condition in a request of its own"));
+    }
     // The producer would wait for a missing topic or partition to appear.
     let partitions = client.admin().describe_topic(&topic).await?.partitions.len();
     let records = records.iter().map(|record| new_record(record, partitions)).collect::<Result<Vec<_>, _>>()?;
