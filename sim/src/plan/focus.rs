@@ -15,7 +15,7 @@ use super::{
 use crate::{
     rng::{Chance, Rng},
     time::Span,
-    workload::compression::CompressionPlan,
+    workload::{accounts::AccountsPlan, compression::CompressionPlan},
     world::network::Delay,
 };
 
@@ -122,6 +122,7 @@ impl Plan {
         let mut rng = Rng::new(seed, "plan compression", 0, 0);
         let pause = Span::seconds(*rng.pick(&[1, 4]));
         plan.workload.compression.extend((rng.below(4) == 0).then_some(CompressionPlan { pause }));
+        AccountsPlan::add_to(&mut plan);
         plan.draw_hosts();
         plan
     }

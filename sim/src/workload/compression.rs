@@ -20,7 +20,7 @@ use crate::{
 
 /// The other topics have clients that check their configurations, or that rely on the sizes of their batches for
 /// retention and compaction.
-const PREFIXES: [&str; 5] = ["topic-", "transactions-", "pipelined-", "queue-", "subscriber-"];
+const PREFIXES: [&str; 6] = ["accounts-", "topic-", "transactions-", "pipelined-", "queue-", "subscriber-"];
 const TYPES: [&str; 6] = ["gzip", "lz4", "producer", "snappy", "uncompressed", "zstd"];
 
 plan_line! {

@@ -5,6 +5,7 @@
 //! operations in the history. Invariant: no client inspects a node's internal state.
 
 pub mod access_control;
+pub mod accounts;
 pub(crate) mod admin;
 pub mod administration;
 pub mod compaction;

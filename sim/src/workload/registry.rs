@@ -191,6 +191,8 @@ workloads! {
     tiering: tiering::TieringPlan,
     /// The client that changes `compression.type` of the other clients' topics.
     compression: compression::CompressionPlan,
+    /// Writers that compete for the next version of a few keys, with conditional append.
+    accounts: accounts::AccountsPlan,
 }
 
 impl Workload {
