@@ -1,6 +1,8 @@
 //! Compiles and tests client/examples, and the Rust code blocks of the Markdown files that build.rs lists.
 #![expect(dead_code, reason = "most `main` functions are only compiled")]
 
+#[path = "../../../client/examples/bank.rs"]
+mod bank;
 #[path = "../../../client/examples/copy.rs"]
 mod copy;
 #[cfg(feature = "sqlite")]
