@@ -126,7 +126,7 @@ pub enum ErrorKind {
     AlreadyExists,
     /// This record cannot be written or read. Others can.
     InvalidRecord,
-    /// A record's condition does not hold. Read on, and decide again.
+    /// A record's condition does not hold. Consume the newer records, and decide again what to write.
     Conflict,
     /// The send buffer is full. Try again, or wait for room.
     BufferFull,
@@ -176,7 +176,7 @@ impl Error {
     /// How a program should react. Match on this rather than on the variants, several of which share each kind.
     pub fn kind(&self) -> ErrorKind {
         use ErrorKind as Kind;
-        // For a record, this code has another meaning.
+        // In a Produce response, OFFSET_OUT_OF_RANGE means that a condition was false.
         if let Some(code) = self.code().filter(|code| *code != ErrorCode::OffsetOutOfRange || !self.is_about_record()) {
             let is_abort = matches!(self, Self::Transaction(error) if !error.is_fatal());
             return match kind_of_code(code) {

@@ -52,7 +52,7 @@ NOTES = {
     SUSTAINED_LARGE: "The topic keeps about 1 GiB, in segments of 128 MiB. The clock stops after `sync`. Kafka may delete a segment "
     "before the kernel has written it.",
     CAPPED_LARGE: "As the minute with retention, on ext4 with a journal. Each node may write 60 MB/s in 1,500 operations; the three share one "
-    "loop device with the sum of that. Kafka has only one round of warming, so its CPU is not comparable.",
+    "loop device with the sum of that. Kafka has only one round of warming, so its CPU is not comparable, and may limit it before the disk does.",
     BEHIND: "Our own client writes 20,000 records of 1 KiB per second, and after a minute reads the first half of them.",
 }
 METHOD = """\

@@ -69,7 +69,7 @@ impl LinkWriter {
         Arc::new(Self { sends, fast_path: SharedSocket::default() })
     }
 
-    /// Does nothing while other bytes wait: they may be the rest of a frame.
+    /// Sends none while the link has unwritten bytes, because it could land in the middle of a frame.
     pub(super) fn send_keepalive(&self) {
         if self.fast_path.queue_if_idle(KEEPALIVE.len()) {
             drop(self.sends.send(vec![Bytes::from_static(KEEPALIVE)]));

@@ -39,7 +39,7 @@ plan_line! {
 }
 
 impl AccountsPlan {
-    /// A quarter of the seeds get this workload, with or without a focus.
+    /// Adds this workload to a quarter of the plans that can have it.
     pub(crate) fn add_to(plan: &mut Plan) {
         let mut rng = Rng::new(plan.seed, "plan accounts", 0, 0);
         // Calm plans allow no refusal, and a disaster gives offsets out again.
